@@ -1,5 +1,5 @@
-//! Accepts connections on all listeners and gives each to a shard. *Once per connection, on shard
-//! 0.*
+//! Accepts connections on all listeners, and assigns each to a shard. *Once per connection, on
+//! shard 0.*
 
 use super::balance::{Loads, Newcomers};
 use super::directive::{Accepted, Arrival, Directive};
@@ -23,51 +23,51 @@ use trunkline_disk::workers::StoreWorkers;
 use trunkline_os::machine::usage::descriptors_max;
 use trunkline_protocols::wire::listener::ListenerId;
 
-/// How long to stop accepting after an error. It doubles up to the maximum (nats-server: 10 ms to 1
+/// The initial backoff after an accept error. It doubles up to the maximum (nats-server: 10 ms to 1
 /// s).
 const BACK_OFF: Duration = Duration::from_millis(10);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
-/// Connections closed at once before the next attempt: more than usually wait on a listening
-/// socket.
+/// Maximum number of connections to accept and close when out of descriptors. More than a listen
+/// backlog usually holds.
 const CLOSED_AT_ONCE: usize = 4096;
-/// The store and the routes get at most half of the descriptors beyond these.
+/// At most half of the descriptors beyond this many are reserved for the store and the routes.
 const DESCRIPTORS_LEFT_MIN: u64 = 48;
 
-/// The listeners of the server, for shard 0.
+/// The server's listening sockets, which shard 0 owns.
 #[derive(Debug)]
 pub struct ListeningSockets {
-    /// In the order of their [`ListenerId`].
+    /// Indexed by [`ListenerId`].
     pub sockets: Vec<ListeningSocket>,
     pub connections_max: u32,
-    /// The other servers of the cluster, as far as the configuration names them.
+    /// The number of other servers in the cluster that the configuration names.
     pub peers: u64,
-    /// The routes to each of them.
+    /// The number of routes to each peer.
     pub routes_a_peer: u64,
 }
 
 #[derive(Debug)]
 pub struct ListeningSocket {
-    /// `None` if the thread for HTTP has it.
+    /// `None` if the HTTP thread owns the socket.
     pub socket: Option<OwnedFd>,
     pub kind: ListenerKind,
     pub callers: Callers,
 }
 
-/// From so many connections on, an MQTT client goes to the shard with the fewest.
+/// The connection count from which an MQTT client goes to the shard with the fewest connections.
 const PACKED_DEVICES_MAX: u64 = 256;
 
-/// Who connects to a listener. Leaf nodes do not count for `max_connections`.
+/// The kind of peer that connects to a listener. Leaf nodes do not count against `max_connections`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Callers {
     Clients,
-    /// Only its request shows what a WebSocket is.
+    /// Clients or leaf nodes: only a WebSocket's request reveals which.
     Both,
     Leafs,
-    /// MQTT clients, which never move. So they are spread as soon as they are many.
+    /// MQTT clients. They never migrate, so they are spread as soon as there are many.
     Devices,
 }
 
-/// What a listener's address is. It decides how the acceptor learns where a connection comes from.
+/// The listener's address type, which determines how the acceptor identifies a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerKind {
     Port,
@@ -79,25 +79,25 @@ pub enum ListenerKind {
 pub(super) struct Acceptor {
     listeners: Vec<Listener>,
     bells: Doorbells,
-    /// With `placement: pack`.
+    /// Set with `placement: pack`.
     newcomers: Option<Newcomers>,
-    /// With `placement: spread`: the shard for the next caller that may be a leaf node.
+    /// With `placement: spread`, the shard for the next connection that may be a leaf node.
     next_for_leaf: ShardId,
     connections_max: u64,
     /// Connections handed to each shard so far.
     handed: Vec<u64>,
     next_number: u64,
-    /// Connections have descriptors below this one. The kernel gives the lowest free one, so a
-    /// higher one means that hardly any are left.
+    /// An exclusive upper bound on the descriptors of connections. The kernel allocates the lowest
+    /// free descriptor, so a higher one means that few are left.
     descriptors_max: u64,
-    /// When the log last said that there are too few.
+    /// When the descriptor shortage was last logged.
     told_at: Option<Now>,
-    /// Connections that were closed for want of descriptors, and are not counted as failures yet.
+    /// Connections closed for lack of descriptors that have not been reported as failures yet.
     refused: u64,
     back_off: Duration,
     retry_at: Option<Now>,
-    /// A descriptor for when there is no other. The acceptor gives it up to accept a connection and
-    /// close it: the client learns more from that than from silence.
+    /// A spare descriptor. When no other is left, the acceptor releases it to accept and close a
+    /// connection, which is more informative for the client than silence.
     reserve: Option<OwnedFd>,
 }
 
@@ -108,7 +108,7 @@ struct Listener {
     socket: Option<OwnedFd>,
     kind: ListenerKind,
     callers: Callers,
-    /// A multishot accept is armed.
+    /// Whether a multishot accept is armed.
     is_armed: bool,
 }
 
@@ -172,7 +172,8 @@ impl Acceptor {
         }
     }
 
-    /// The accept of a listener has ended. It is armed again, a little later after an error.
+    /// Handles the end of a listener's multishot accept. It is rearmed at once, or after the
+    /// backoff if there was an error.
     pub(super) fn ended(&mut self, id: ListenerId, driver: &mut Driver) {
         if let Some(listener) = self.listeners.get_mut(usize::from(id.0)) {
             listener.is_armed = false;
@@ -186,7 +187,8 @@ impl Acceptor {
     pub(super) fn stop(&mut self, driver: &mut Driver) {
         for (listener, id) in self.listeners.iter_mut().zip(0u8..) {
             if let Some(socket) = listener.socket.take() {
-                // The armed accept holds the socket a while longer. It must not listen meanwhile.
+                // The armed accept keeps the socket open a while longer, so shut it down to stop
+                // listening now.
                 let _ = rustix::net::shutdown(&socket, rustix::net::Shutdown::Both);
                 driver.stop_accepting(socket, ListenerId(id));
             }
@@ -201,11 +203,11 @@ impl Acceptor {
         self.listeners.iter().all(is_closed)
     }
 
-    /// Sets how many clients there may be. If there are more, each shard closes its newest ones.
-    /// Gives how many shard 0 may keep in that case.
+    /// Sets the connection limit. If it is exceeded, each shard closes its newest connections, and
+    /// this returns how many shard 0 may keep.
     ///
-    /// nats-server closes some at random. Here, the shards with the most connections close the
-    /// most.
+    /// nats-server closes connections at random. Here, the shards with the most connections close
+    /// the most.
     pub(super) fn limit_connections(
         &mut self,
         connections_max: u32,
@@ -227,7 +229,7 @@ impl Acceptor {
                 continue;
             }
             let mut waiting = Some(Directive::KeepAtMost(most));
-            // A full mailbox is being emptied, as with the supervisor's directives.
+            // Retry, as the supervisor does: a full mailbox is being drained.
             while let Some(directive) = waiting.take() {
                 waiting = self.bells.tell(ShardId(shard), directive);
                 std::thread::yield_now();
@@ -236,7 +238,7 @@ impl Acceptor {
         own
     }
 
-    /// How many connections each shard has.
+    /// The connection count of each shard.
     fn actives(&self) -> impl Iterator<Item = (u64, ShardId)> + Clone {
         self.handed.iter().zip(0u8..).map(|(handed, shard)| {
             let shard = ShardId(shard);
@@ -249,7 +251,7 @@ impl Acceptor {
         self.retry_at
     }
 
-    /// Handles an accept that has completed. Gives the connection if it is for shard 0 itself.
+    /// Handles a completed accept. Returns the connection if it is assigned to shard 0.
     pub(super) fn accepted(
         &mut self,
         id: ListenerId,
@@ -280,7 +282,7 @@ impl Acceptor {
                 )
             }
             Err(_) if listener.socket.is_none() => None,
-            // The client was gone before its connection was accepted.
+            // The client disconnected before its connection was accepted.
             Err(Errno::CONNABORTED | Errno::PROTO | Errno::AGAIN) => None,
             Err(error) => {
                 self.turn_away_unseen(error, now, log);
@@ -289,7 +291,7 @@ impl Acceptor {
         }
     }
 
-    /// The same for a connection of the thread for HTTP.
+    /// Like `accepted`, for a connection handed over by the HTTP thread.
     pub(super) fn take(
         &mut self,
         accepted: Accepted,
@@ -310,7 +312,8 @@ impl Acceptor {
             .flatten()
     }
 
-    /// Gives a connection to a shard. `has_tls` says that the shard has to do a TLS handshake.
+    /// Assigns a connection to a shard. `has_tls` means that the shard must perform a TLS
+    /// handshake.
     fn place(
         &mut self,
         accepted: Accepted,
@@ -345,13 +348,14 @@ impl Acceptor {
         None
     }
 
-    /// The shard for a new connection, beside `total` that are there.
+    /// Chooses the shard for a new connection, given `total` existing ones.
     fn choose(&mut self, callers: Callers, total: u64, has_tls: bool, now: Now) -> ShardId {
         match &mut self.newcomers {
             Some(newcomers) if callers != Callers::Devices || total < PACKED_DEVICES_MAX => {
                 newcomers.place(has_tls, now)
             }
-            // A leaf node leaves the count at its login, so its shard would keep having the fewest.
+            // Use round robin: a leaf node stops counting at its login, so its shard would always
+            // have the fewest.
             None if matches!(callers, Callers::Both | Callers::Leafs) => {
                 let shard = self.next_for_leaf;
                 let is_last = shard.index() + 1 == self.handed.len();
@@ -366,7 +370,8 @@ impl Acceptor {
         u64::try_from(socket.as_raw_fd()).is_ok_and(|number| number >= self.descriptors_max)
     }
 
-    /// The connections that it has closed for want of descriptors since the last call.
+    /// Takes a failure report for the connections closed for lack of descriptors since the last
+    /// call.
     pub(super) fn take_failure(&mut self) -> Option<Failure> {
         let count = Some(std::mem::take(&mut self.refused)).filter(|count| *count > 0)?;
         let reason = Reason::new(Outcome::RefusedConnection, "descriptors");
@@ -374,7 +379,7 @@ impl Acceptor {
         Some(Failure::new(reason, text).times(count))
     }
 
-    /// Logs that a connection was closed for want of descriptors, once a second at most.
+    /// Counts a connection closed for lack of descriptors, and logs that at most once per second.
     fn tell_of_reserve(&mut self, now: Now, log: &mut Vec<Record>) {
         self.refused += 1;
         if self.told_at.is_none_or(|at| now.since(at) >= BACK_OFF_MAX) {
@@ -388,8 +393,8 @@ impl Acceptor {
         }
     }
 
-    /// Handles an error of accept. Most likely the process has no descriptors left: then it accepts
-    /// and closes the waiting connections, one after another, with the reserved descriptor.
+    /// Handles an accept error. If the process is out of descriptors, which is the usual cause,
+    /// uses the spare one to accept and close the waiting connections one by one.
     fn turn_away_unseen(&mut self, error: Errno, now: Now, log: &mut Vec<Record>) {
         let is_out_of_descriptors = matches!(error, Errno::MFILE | Errno::NFILE);
         let mut text = format!(
@@ -429,7 +434,7 @@ fn descriptors_remedy() -> String {
     format!("raise `ulimit -n`, which is {}", descriptors_max())
 }
 
-/// Where a connection comes from. `None` if it is gone already.
+/// The peer's address. Returns `None` if it has already disconnected.
 fn origin(socket: &OwnedFd, kind: ListenerKind) -> Option<PeerAddress> {
     match kind {
         ListenerKind::UnixSocket => {
@@ -443,8 +448,8 @@ fn origin(socket: &OwnedFd, kind: ListenerKind) -> Option<PeerAddress> {
     }
 }
 
-/// How many connections each shard may keep if `closed` are closed, one after another, always on
-/// the shard with the most.
+/// The connection count of each shard after closing `closed` connections, each on the shard that
+/// then has the most.
 fn even_shares(mut shares: Vec<u64>, closed: u64) -> Vec<u64> {
     for _ in 0..closed {
         if let Some(most) = shares.iter_mut().max() {

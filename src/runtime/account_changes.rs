@@ -1,11 +1,11 @@
-//! How many clients each account has, change by change. *Control path*: shards note the changes,
-//! and the system services take them.
+//! A queue of changes to each account's client count. *Control path*: shards record the changes,
+//! and the system services consume them.
 //!
 //! Invariants
-//! - Changes are taken in the order in which they were noted. Each has the number of clients after
-//!   it.
-//! - The list is bounded. When it is full, only the last change of each account stays. So a storm
-//!   of connections becomes a few changes, and the last of them is true.
+//! - Changes are consumed in the order in which they were recorded. Each carries the resulting
+//!   client count.
+//! - The queue is bounded. When it is full, only each account's last change is kept. So a
+//!   connection storm becomes a few changes, and the last one is accurate.
 #![allow(
     clippy::disallowed_types,
     reason = "a shard takes the lock once per login, and finds it free or held for some microseconds"
@@ -20,7 +20,7 @@ use trunkline_base::key_map::KeyMap;
 use trunkline_base::limits::ACCOUNT_CHANGES_MAX;
 use trunkline_routing::account::Change;
 
-/// The changes that the system services have not taken yet. Clones share them.
+/// The changes that the system services have not consumed yet. Clones share the queue.
 #[derive(Clone, Default)]
 pub struct AccountChanges(Arc<Shared>);
 
@@ -30,7 +30,7 @@ struct Shared {
     added: Notify,
 }
 
-/// How many clients an account has after a change.
+/// An account's client count after a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counted {
     pub account: AccountId,
@@ -39,15 +39,15 @@ pub struct Counted {
 
 #[derive(Default)]
 struct Noted {
-    /// Accounts without clients are not here.
+    /// Accounts without clients have no entry.
     clients: KeyMap<AccountId, u32>,
     changes: Vec<Counted>,
-    /// How many changes there were when they were last merged.
+    /// The length of `changes` after the last merge.
     merged: usize,
 }
 
 impl AccountChanges {
-    /// Counts a client that has joined or left an account. Keeps the change if an operator has
+    /// Counts a client that joined or left an account. Queues the change if an operator has
     /// subscribed to it.
     pub fn note(&self, change: Change) {
         self.lock().note(change);
@@ -61,7 +61,7 @@ impl AccountChanges {
         self.0.added.notified().await;
     }
 
-    /// Takes the changes, the oldest first.
+    /// Takes all changes, oldest first.
     pub fn take(&self) -> Vec<Counted> {
         let mut noted = self.lock();
         noted.merged = 0;
@@ -69,7 +69,7 @@ impl AccountChanges {
     }
 
     fn lock(&self) -> MutexGuard<'_, Noted> {
-        // A shard that panics ends the process.
+        // Poisoning can be ignored, because a panicking shard ends the process.
         self.0.noted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -96,7 +96,7 @@ impl Noted {
             account: change.account,
             clients,
         };
-        // There may be more accounts than room for changes. Then merging waits until it saves
+        // There may be more accounts than the limit. In that case, merge only once it saves
         // something.
         if self.changes.len() >= ACCOUNT_CHANGES_MAX.max(2 * self.merged) {
             self.merge();
@@ -151,7 +151,7 @@ mod tests {
             [(2, 1), (2, 2), (AccountId::MAX.0, 1), (2, 1)]
         );
         assert_eq!(taken(&changes), []);
-        // A change without a subscriber counts all the same.
+        // A change without a subscriber still updates the count.
         changes.note(Change {
             is_wanted: false,
             ..change(2, true)

@@ -1,6 +1,6 @@
-//! Messages between threads: orders to the shards, and reports of the shards. *Control path.*
+//! Messages between threads: directives to the shards, and reports from them. *Control path.*
 //!
-//! The mailbox of a shard is in `doorbell`. It is bounded, and a shard takes a few directives per
+//! A shard's mailbox is in `doorbell`. It is bounded, and a shard handles a few directives per
 //! turn.
 
 use super::pulse::Pulse;
@@ -27,62 +27,63 @@ use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::connection_move::Rest;
 use trunkline_shards::shard::survey::{SurveyPage, SurveyQuery};
 
-/// An order to a shard.
+/// A command to a shard.
 #[derive(Debug)]
 pub enum Directive {
-    /// Take in a new connection.
+    /// Adopt a new connection.
     Adopt(Arrival),
-    /// For shard 0: give this connection of the thread for HTTP to a shard.
+    /// For shard 0: assign this connection from the HTTP thread to a shard.
     Place(Accepted),
-    /// The check of this connection has ended.
+    /// This connection's check has finished.
     Checked(ConnectionId, CheckResult),
-    /// The check of this connection has made room for that of another address.
+    /// This connection's check was evicted to make room for one from another address.
     Unchecked(ConnectionId),
-    /// A thread of the store has done some work.
+    /// A store thread has completed some work.
     Stored(Done),
-    /// Change to another configuration. Send [`Report::Reloaded`] when the other shards know what
-    /// they must know of it.
+    /// Switch to a new configuration. Send [`Report::Reloaded`] once the resulting announcements
+    /// have reached the other shards.
     Reload(Box<Reload>),
-    /// Close the newest clients until so many are left.
+    /// Close the newest clients until this many are left.
     KeepAtMost(usize),
     /// For shard 0: all shards are ready, so accept connections.
     Accept,
-    /// For shard 0: close the listening sockets. Send [`Report::StoppedAccepting`] when the last
-    /// accepted connection is on its way to its shard.
+    /// For shard 0: close the listening sockets. Send [`Report::StoppedAccepting`] once the last
+    /// accepted connection has been handed to its shard.
     StopAccepting,
-    /// Tell the clients that the server is about to stop, and close them one by one after the grace
-    /// period. No client comes after this.
+    /// Notify the clients that the server is about to stop, and close them one by one after the
+    /// grace period. No new client arrives after this.
     LameDuck,
-    /// Take in a connection of the server itself, as a client of this account.
+    /// Adopt one of the server's own connections, as a client of this account.
     Host(OwnedFd, AccountId),
-    /// Take in a link to another server.
+    /// Adopt a link to another server.
     Link(Box<NewLink>),
     ReplicaLink(Box<NewLink<ReplicaLinkFacts>>),
-    /// Do this with the link of that number.
+    /// Apply a command to the link with this number.
     Order(ClientNumber, LinkOrder),
     Run(CommandRequest),
     /// Move a client to another shard.
     Move(MoveRequest),
-    /// Go on with a connection of another shard.
+    /// Adopt a connection that migrates from another shard.
     TakeOver(Box<MovedConnection>),
-    /// The rest of the outbox of such a connection.
+    /// The rest of a migrated connection's outbox.
     Complete(Box<Rest>),
     Answer(SurveyRequest),
-    /// Let the archive list or read streams, or count a failure of another thread.
+    /// Run a function on the shard: to let the archive list or read streams, or to count another
+    /// thread's failure.
     Call(ShardCall),
     /// Send [`Report::Alive`].
     SignOfLife,
-    /// Do the next step of deleting all streams of the account with this name, and say how far that
-    /// is.
+    /// Run the next step of deleting all streams of the named account, and report the progress.
     PurgeAccount(Arc<str>, oneshot::Sender<Purging>),
-    /// Take in streams that the start has not found, and then drop the sender.
+    /// Adopt streams that were not found at startup, and then drop the sender.
     Inherit(Vec<Inherited>, mpsc::Sender<Infallible>),
-    /// The server is about to stop: let others lead its streams. Send if that is not done yet.
+    /// The server is about to stop: transfer the leadership of its streams. Send on the channel if
+    /// that has not finished yet.
     HandOver(mpsc::Sender<()>),
-    /// The server is about to stop: answer the pull requests that wait. Drop the sender when the
-    /// other shards have the answers for their clients.
+    /// The server is about to stop: respond to pending pull requests. Drop the sender once the
+    /// other shards have the responses for their clients.
     StopStreams(mpsc::Sender<Infallible>),
-    /// End all sessions and stop.
+    /// Close all sessions and stop.
     ShutDown,
 }
 
@@ -123,10 +124,10 @@ impl Directive {
 #[derive(Debug)]
 pub struct Accepted {
     pub socket: OwnedFd,
-    /// The listener that has accepted the connection.
+    /// The listener that accepted the connection.
     pub listener: ListenerId,
     pub origin: PeerAddress,
-    /// `None` if the socket is the client's own, and its handshake has not begun.
+    /// `None` if the socket is the client's own, and its handshake has not started.
     pub relayed: Option<Box<Relayed>>,
 }
 
@@ -135,26 +136,26 @@ pub struct Accepted {
 pub struct Arrival {
     pub accepted: Accepted,
     pub number: ClientNumber,
-    /// Whether there is room for the connection. If not, the shard says so to the client and closes
-    /// it.
+    /// Whether the connection is within the connection limit. If not, the shard sends the client an
+    /// error and closes it.
     pub is_welcome: bool,
 }
 
-/// A connection to another server whose handshake is over.
+/// A connection to another server that has completed its handshake.
 #[derive(Debug)]
 pub struct NewLink<Facts = LinkFacts> {
     pub socket: OwnedFd,
     /// `None` without TLS and compression.
     pub stages: Option<Box<Stages>>,
-    /// Bytes that have come after the handshake, and have passed the stages.
+    /// Bytes received after the handshake, already decoded by the stages.
     pub opened: Vec<u8>,
     pub facts: Facts,
 }
 
-/// A command for a shard, and what to call with its outcome.
+/// A command for a shard, and a callback for its outcome.
 pub struct CommandRequest {
     pub command: Command,
-    /// Called on the shard's thread, between the steps of a turn. It must not wait.
+    /// Called on the shard's thread, between the steps of a turn. Must not block.
     pub reply: Box<dyn FnOnce(Outcome) + Send>,
 }
 
@@ -164,7 +165,7 @@ impl fmt::Debug for CommandRequest {
     }
 }
 
-/// A connection that is to move to another shard.
+/// A request to migrate a connection to another shard.
 #[derive(Debug)]
 pub struct MoveRequest {
     pub mover: Mover,
@@ -172,11 +173,11 @@ pub struct MoveRequest {
     pub reply: MoveReply,
 }
 
-/// Learns whether a connection has left for its new shard.
+/// A callback that receives whether a connection has left for its new shard.
 pub struct MoveReply(Box<dyn FnOnce(Result<(), Immovable>) + Send>);
 
 impl MoveReply {
-    /// The shard calls `take` on its thread, between the steps of a turn. It must not wait.
+    /// The shard calls `take` on its thread, between the steps of a turn. It must not block.
     pub fn new(take: impl FnOnce(Result<(), Immovable>) + Send + 'static) -> MoveReply {
         MoveReply(Box::new(take))
     }
@@ -192,14 +193,14 @@ impl fmt::Debug for MoveReply {
     }
 }
 
-/// A question to a shard, and what to call with the answer.
+/// A monitoring query for a shard, and a callback for the result.
 pub struct SurveyRequest {
     pub survey_query: SurveyQuery,
-    /// Called on the shard's thread, between the steps of a turn. It must not wait.
+    /// Called on the shard's thread, between the steps of a turn. Must not block.
     pub reply: SurveyReply,
 }
 
-/// Takes a page of the answer, and how busy the shard is.
+/// Receives one page of the result, and the shard's utilization.
 pub type SurveyReply = Box<dyn FnOnce(SurveyPage, &Pulse) + Send>;
 
 impl fmt::Debug for SurveyRequest {
@@ -208,7 +209,7 @@ impl fmt::Debug for SurveyRequest {
     }
 }
 
-/// A function that runs on the shard's thread, between the steps of a turn. It must not wait.
+/// A function that runs on the shard's thread, between the steps of a turn. It must not block.
 pub struct ShardCall(pub Box<dyn FnOnce(&mut Shard) + Send>);
 
 impl fmt::Debug for ShardCall {
@@ -217,13 +218,13 @@ impl fmt::Debug for ShardCall {
     }
 }
 
-/// The part of a new configuration that concerns a shard.
+/// The part of a new configuration that applies to a shard.
 #[derive(Clone, Debug)]
 pub struct Reload {
     pub settings: Arc<Settings>,
-    /// For new connections.
+    /// Applies to new connections.
     pub listener_policies: ListenerPolicies,
-    /// For shard 0.
+    /// Only used by shard 0.
     pub connections_max: u32,
 }
 
@@ -234,21 +235,21 @@ pub struct WaitingLogin {
     pub connection: ConnectionId,
 }
 
-/// A check for the thread of `lookup`: an auth callout, a token or an inquiry.
+/// A check for the `lookup` thread: an auth callout, a token or an inquiry.
 pub type LookupJob = (WaitingLogin, Check);
 
-/// What a shard reports to the supervisor.
+/// A message from a shard to the supervisor.
 #[derive(Debug)]
 pub enum Report {
-    /// The shard serves, on this thread.
+    /// The shard is serving, on this thread.
     Ready(ShardId, ThreadId),
-    /// The shard has changed to a new configuration.
+    /// The shard has switched to a new configuration.
     Reloaded(ShardId),
-    /// No more connections come: the last one is on its way to its shard.
+    /// The listeners are closed, and the last connection has been handed to its shard.
     StoppedAccepting(ShardId),
-    /// The answer to [`Directive::SignOfLife`].
+    /// The response to [`Directive::SignOfLife`].
     Alive(ShardId),
-    /// In lame duck mode: the last client of the shard has gone.
+    /// In lame duck mode: the shard's last client has disconnected.
     Deserted(ShardId),
     /// A login needs the account with this public nkey.
     AccountWanted(WaitingLogin, String),
@@ -258,12 +259,12 @@ pub enum Report {
     Failed(ShardId, String),
 }
 
-/// The way of the reports to the supervisor.
+/// The channel for reports to the supervisor.
 #[derive(Clone)]
 pub struct Reports(Arc<dyn Fn(Report) + Send + Sync>);
 
 impl Reports {
-    /// The shards call `take` on their threads, between the steps of a turn. It must not wait.
+    /// The shards call `take` on their threads, between the steps of a turn. It must not block.
     pub fn new(take: impl Fn(Report) + Send + Sync + 'static) -> Reports {
         Reports(Arc::new(take))
     }

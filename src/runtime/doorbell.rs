@@ -1,7 +1,7 @@
-//! Wakes sleeping shards. Each has an eventfd that its ring watches. *Hot path, once per turn and
+//! Wakes sleeping shards. Each has an eventfd that its driver polls. *Hot path, once per turn and
 //! peer.*
 //!
-//! `sleep_state` says why no shard sleeps through its work.
+//! `sleep_state` explains why no wakeup is lost.
 
 use super::directive::{Directive, ShardCall};
 use super::sleep_state::{Fenced, SleepState};
@@ -15,29 +15,30 @@ use std::time::Duration;
 use trunkline_base::failures::Failure;
 use trunkline_base::ids::{ShardId, ShardSet};
 
-/// Directives that may wait for one shard. Only a burst of new connections comes close to it.
+/// The capacity of a shard's mailbox. Only a burst of new connections comes close to it.
 const DIRECTIVES_MAX: usize = 4096;
-/// How often a sender looks for room in a shard's mailbox.
+/// The interval at which a blocked sender retries a full mailbox.
 const MAILBOX_WAIT: Duration = Duration::from_millis(1);
 
-/// How other threads reach each shard.
+/// Handles through which other threads wake shards and send them directives.
 #[derive(Clone, Debug)]
 pub struct Doorbells {
     shards: Arc<[Bell]>,
 }
 
-// Each has its own cache line: a shard that falls asleep must not disturb the others.
+// Each has its own cache line, so that a shard going to sleep does not cause false sharing.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Bell {
     eventfd: OwnedFd,
     state: SleepState,
     mailbox: Sender<Directive>,
-    /// The directives in the mailbox. A bounded channel would take its 350 KiB from the start.
+    /// The number of directives in the mailbox. It enforces the bound, because a bounded channel
+    /// would preallocate 350 KiB.
     unread: Arc<AtomicUsize>,
-    /// Connections that have ended on the shard since its start.
+    /// The total number of connections that have closed on or left the shard.
     departed: AtomicU64,
-    /// Connections that have come to the shard from others.
+    /// The total number of connections that have migrated to the shard.
     moved_here: AtomicU64,
 }
 
@@ -57,10 +58,10 @@ impl Directives {
 }
 
 impl Doorbells {
-    /// Bells and mailboxes for `count` shards.
+    /// Creates doorbells and mailboxes for `count` shards.
     ///
     /// # Errors
-    /// When the process is out of file descriptors.
+    /// If the process is out of file descriptors.
     pub fn new(count: u8) -> io::Result<(Doorbells, Vec<Directives>)> {
         let mut bells = Vec::new();
         let mut mailboxes = Vec::new();
@@ -102,8 +103,9 @@ impl Doorbells {
         }
     }
 
-    /// Has shard 0 count a failure of a thread that is no shard. A flood of refusals must not crowd
-    /// out other directives, so none is counted while that shard's mailbox is half full.
+    /// Asks shard 0 to count a failure from a non-shard thread. A flood of rejections must not
+    /// crowd out other directives, so the failure is dropped while that shard's mailbox is half
+    /// full.
     #[cold]
     pub fn count_failure(&self, failure: Failure) {
         if self.shards[0].unread.load(Ordering::Relaxed) < DIRECTIVES_MAX / 2 {
@@ -112,8 +114,8 @@ impl Doorbells {
         }
     }
 
-    /// Sends a directive from a thread that may wait for room in the mailbox. It waits for as long
-    /// as the shard lives: a shard that misses the result of a write would wait for it for ever.
+    /// Sends a directive, blocking while the mailbox is full. It retries for as long as the shard
+    /// lives, because a shard that missed the result of a write would wait for it forever.
     #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
     pub fn tell_patiently(&self, shard: ShardId, mut directive: Directive) {
         let bell = &self.shards[shard.index()];
@@ -123,7 +125,7 @@ impl Doorbells {
         }
     }
 
-    /// Waits as [`Doorbells::tell_patiently`] does, in a task of tokio.
+    /// The async version of [`Doorbells::tell_patiently`], for tokio tasks.
     pub async fn tell_when_ready(&self, shard: ShardId, mut directive: Directive) {
         let bell = &self.shards[shard.index()];
         while let Err(TrySendError::Full(returned)) = bell.try_send(directive) {
@@ -132,8 +134,8 @@ impl Doorbells {
         }
     }
 
-    /// Wakes those of `shards` that sleep, after something was put on their lanes. Those of
-    /// `unhurried` sleep on if they are unused.
+    /// Wakes the sleeping ones among `shards`, after a push to their lanes. Unused shards in
+    /// `unhurried` are left asleep.
     #[inline]
     pub(super) fn wake(&self, shards: ShardSet, unhurried: ShardSet) {
         if shards.is_empty() {
@@ -145,7 +147,7 @@ impl Doorbells {
         }
     }
 
-    /// Wakes the shards that sleep, although nothing has come for them.
+    /// Wakes all sleeping shards, even without work for them.
     pub(super) fn wake_all(&self) {
         let fenced = Fenced::pass();
         for bell in self.shards.iter() {
@@ -153,20 +155,20 @@ impl Doorbells {
         }
     }
 
-    /// Connections that have ended on a shard so far.
+    /// The total number of connections that have closed on or left a shard.
     pub(super) fn departed(&self, shard: ShardId) -> u64 {
         self.shards[shard.index()].departed.load(Ordering::Relaxed)
     }
 
-    /// Connections that have come to a shard from others so far.
+    /// The total number of connections that have migrated to a shard.
     pub(super) fn moved_here(&self, shard: ShardId) -> u64 {
         self.shards[shard.index()]
             .moved_here
             .load(Ordering::Relaxed)
     }
 
-    /// A connection leaves for another shard. There may be one too many for a moment, and never one
-    /// too few.
+    /// Counts a migration. The target is incremented first, so the total may briefly be one too
+    /// high, but never too low.
     pub(super) fn count_move(&self, from: ShardId, to: ShardId) {
         let counter = &self.shards[to.index()].moved_here;
         counter.fetch_add(1, Ordering::AcqRel);
@@ -174,7 +176,7 @@ impl Doorbells {
     }
 
     pub(super) fn count_departure(&self, shard: ShardId) {
-        // Only the shard itself writes it, so an atomic addition is not needed.
+        // Only the shard itself writes this counter, so no atomic read-modify-write is needed.
         let counter = &self.shards[shard.index()].departed;
         counter.store(counter.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
@@ -183,7 +185,7 @@ impl Doorbells {
         self.shards[shard.index()].eventfd.as_fd()
     }
 
-    /// Whether a directive may have come since [`Doorbells::clear_mail`].
+    /// Whether a directive may have arrived since [`Doorbells::clear_mail`].
     #[inline]
     pub(super) fn has_mail(&self, shard: ShardId) -> bool {
         self.shards[shard.index()].state.has_mail()
@@ -193,7 +195,8 @@ impl Doorbells {
         self.shards[shard.index()].state.clear_mail();
     }
 
-    /// The shard wants to sleep. After this call it must look for work once more.
+    /// Announces that the shard is about to sleep. It must check for work once more after this
+    /// call.
     pub(super) fn fall_asleep(&self, shard: ShardId, is_unused: bool) {
         self.shards[shard.index()].state.fall_asleep(is_unused);
     }
@@ -204,7 +207,7 @@ impl Doorbells {
 }
 
 impl Bell {
-    /// Threads that send at the same moment may each exceed the limit by one.
+    /// Concurrent senders may each exceed the limit by one.
     fn try_send(&self, directive: Directive) -> Result<(), TrySendError<Directive>> {
         let has_reader = Arc::strong_count(&self.unread) > 1;
         if has_reader && self.unread.load(Ordering::Relaxed) >= DIRECTIVES_MAX {
@@ -219,7 +222,7 @@ impl Bell {
     #[inline]
     fn ring_if_asleep(&self, fenced: Fenced, is_unhurried: bool) {
         if self.state.claim_waking(fenced, is_unhurried) {
-            // An error means that the counter is full: the bell rings already.
+            // An error means that the counter is full, so the eventfd is already signalled.
             let _ = rustix::io::write(&self.eventfd, &1u64.to_ne_bytes());
         }
     }

@@ -1,9 +1,9 @@
-//! Which driver the shards use. *Start-up, and at a shard's first session.*
+//! Chooses the shards' I/O driver. *At startup, and at a shard's first session.*
 //!
-//! Only a shard that builds its ring learns whether the locked memory suffices. So with `io: auto`
-//! the first shards try, wait for each other, and all go on with epoll if one has failed. A shard
-//! that stands by waits on epoll, which takes next to no memory, and stays there if it gets no ring
-//! when it needs one.
+//! A shard only learns whether there is enough lockable memory by building its ring. So with `io:
+//! auto`, the first shards try, wait for each other, and all fall back to epoll if any failed. A
+//! shard on standby waits on epoll, which takes almost no memory, and stays on it if it cannot get
+//! a ring when it needs one.
 #![allow(
     clippy::disallowed_methods,
     reason = "a shard that has not begun may wait, and looks at the clock for that"
@@ -19,7 +19,7 @@ use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::Io;
 use trunkline_os::logger::Logger;
 
-/// What the shards agree on.
+/// The driver decision shared by all shards.
 #[derive(Clone, Debug)]
 pub struct DriverChoice(Arc<Shared>);
 
@@ -28,19 +28,19 @@ struct Shared {
     wanted: Io,
     shards: u8,
     started: Instant,
-    /// Set when a shard has left its standby without a ring.
+    /// Set once a shard has left standby without a ring.
     lacks_rings: OnceLock<()>,
-    /// Set when `auto` has given io_uring up.
+    /// Set once `auto` has fallen back to epoll.
     fallen_back: OnceLock<()>,
     all_have_tried: Barrier,
     logger: Logger,
 }
 
 impl DriverChoice {
-    /// Looks at the machine, for so many shards.
+    /// Probes the machine, for `shards` shards.
     ///
     /// # Errors
-    /// When io_uring is demanded and cannot be used.
+    /// If io_uring is required but unavailable.
     pub fn new(wanted: Io, shards: u8, logger: &Logger) -> Result<DriverChoice, String> {
         let choice = DriverChoice(Arc::new(Shared {
             wanted,
@@ -51,7 +51,8 @@ impl DriverChoice {
             all_have_tried: Barrier::new(usize::from(shards)),
             logger: logger.clone(),
         }));
-        // A filter may kill the process for the question alone.
+        // With `io: epoll`, do not even probe, because a system call filter may kill the process
+        // for it.
         let obstacle = (wanted != Io::Epoll).then(probe::obstacle).flatten();
         if let Some(obstacle) = obstacle {
             let what = obstacle.what;
@@ -69,7 +70,7 @@ impl DriverChoice {
         self.0.shards
     }
 
-    /// The driver that runs, once all shards are ready: never [`Io::Auto`].
+    /// The driver in use, once all shards are ready. Never [`Io::Auto`].
     pub fn chosen(&self) -> Io {
         if self.0.wanted == Io::Epoll || self.0.fallen_back.get().is_some() {
             Io::Epoll
@@ -100,7 +101,7 @@ impl DriverChoice {
         }
     }
 
-    /// The ring for a shard that leaves its standby. The first failure is logged.
+    /// Builds the ring for a shard that leaves standby. Logs the first failure.
     pub(super) fn later_ring(&self, shard: ShardId) -> Option<Driver> {
         let deadline = self.0.started + locked_memory_wait(self.0.wanted);
         let built = awaiting_locked_memory(deadline, Driver::on_io_uring);
@@ -117,7 +118,7 @@ impl DriverChoice {
         built.ok()
     }
 
-    /// Chooses epoll. The first cause is logged.
+    /// Falls back to epoll. Logs the first cause.
     fn fall_back(&self, cause: &str, remedy: &str) {
         if self.0.fallen_back.set(()).is_ok() {
             let text = format!(

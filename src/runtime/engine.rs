@@ -1,4 +1,4 @@
-//! The driver of one shard, and with io_uring its glommio executor. *Start-up.*
+//! Builds a shard's driver and, with io_uring, its glommio executor. *Start-up.*
 #![allow(
     clippy::disallowed_methods,
     reason = "a shard that has not begun may wait, and looks at the clock for that"
@@ -19,28 +19,29 @@ use trunkline_routing::router::standby::FIRST_STANDBY_SHARD;
 /// executor polls its task queues, the executor parks with a runnable task and is never woken
 /// (docs/decisions/0002). The pump is the only task, so nothing needs to be preempted.
 const PREEMPT_EVERY: Duration = Duration::from_secs(3600);
-/// Memory that glommio registers for file I/O of its own; the broker has none yet.
+/// Memory that glommio registers for its own file I/O, which the broker does not use.
 const FILE_MEMORY: usize = 64 * 1024;
 /// Lockable memory that must be available before the first executor is built. glommio probes the
 /// kernel once per process with a small ring and caches a failure, so a temporary shortage of
 /// locked memory would disable io_uring until the next restart.
 const PROBE_MEMORY: usize = 32 * 1024;
-/// How long a shard waits for memory that it may lock, and how often it tries. After the end of a
-/// process the kernel counts its locked memory for a while, on a busy machine for seconds. A
-/// restart comes sooner.
+/// How long a shard waits for lockable memory. `LOCKED_MEMORY_EVERY` is the retry interval. After a
+/// process exits, the kernel keeps charging its locked memory for a while, for seconds on a busy
+/// machine. A restart is quicker than that.
 const LOCKED_MEMORY_WAIT_MAX: Duration = Duration::from_secs(10);
 const LOCKED_MEMORY_EVERY: Duration = Duration::from_millis(20);
-/// The same wait where epoll can take over. Each start with too low a limit takes so long.
+/// The same wait when epoll is available as a fallback. Every start with too low a limit takes this
+/// long.
 const LOCKED_MEMORY_WAIT_AUTO: Duration = Duration::from_secs(3);
 
-/// What a shard needs of the kernel. It stays on the thread that has built it.
+/// A shard's kernel resources. They stay on the thread that built them.
 pub(super) struct Engine {
-    /// glommio needs io_uring.
+    /// `None` without io_uring, which glommio requires.
     pub(super) executor: Option<LocalExecutor>,
     pub(super) driver: Driver,
 }
 
-/// How long a shard waits for memory that it may lock.
+/// How long a shard waits for lockable memory.
 pub(super) fn locked_memory_wait(wanted: Io) -> Duration {
     match wanted {
         Io::IoUring => LOCKED_MEMORY_WAIT_MAX,
@@ -48,8 +49,8 @@ pub(super) fn locked_memory_wait(wanted: Io) -> Duration {
     }
 }
 
-/// Whether a shard begins on epoll, and gets a ring with its first session. It gets no executor
-/// then, because glommio panics where it cannot start a thread.
+/// Whether a shard starts on epoll and gets a ring with its first session. Such a shard gets no
+/// executor, because glommio panics if it cannot start a thread.
 pub(super) fn gets_ring_later(shard: ShardId, wanted: Io) -> bool {
     wanted == Io::Auto && shard >= FIRST_STANDBY_SHARD
 }
@@ -62,7 +63,7 @@ impl Engine {
     }
 
     fn build(shard: ShardId, is_first: bool) -> io::Result<Engine> {
-        // The ring comes first, because its errors say more than those of glommio.
+        // Build the ring first, because its errors are more informative than glommio's.
         let mut driver = Driver::on_io_uring()?;
         if let Some(ring) = driver.ring().filter(|_| is_first) {
             ring.try_locking::<PROBE_MEMORY>()?;
@@ -77,11 +78,10 @@ impl Engine {
         Ok(Engine { executor, driver })
     }
 
-    /// Builds an engine, for which it waits until `deadline` at most.
+    /// Builds an io_uring engine, waiting for lockable memory until `deadline`.
     ///
-    /// The shards build one after another. glommio locks more memory than it needs if there is
-    /// some. If shards built at the same time, their order would decide whether the memory
-    /// suffices.
+    /// Shards build one at a time. glommio locks more memory than it needs if it is available, so
+    /// with concurrent builds, timing would decide whether the memory suffices.
     pub(super) fn on_io_uring(deadline: Instant, shard: ShardId) -> io::Result<Engine> {
         #[allow(clippy::disallowed_types)] // There are no messages yet.
         static IS_FIRST: std::sync::Mutex<bool> = std::sync::Mutex::new(true);
@@ -92,7 +92,7 @@ impl Engine {
     }
 }
 
-/// Tries again while there is no memory to lock, until `deadline`.
+/// Retries `build` while there is no lockable memory, until `deadline`.
 pub(super) fn awaiting_locked_memory<T>(
     deadline: Instant,
     build: impl Fn() -> io::Result<T>,
@@ -109,8 +109,8 @@ pub(super) fn awaiting_locked_memory<T>(
     }
 }
 
-/// Builds the engines of so many shards, and keeps all until the last one is built, as a start
-/// does. Returns how many were built, and why the next one was not.
+/// A dry run of startup: builds the engines for `shards` shards, and keeps them all until the last
+/// is built. Returns how many were built, and why the next one failed.
 pub(super) fn rehearse(shards: u8, wanted: Io) -> (u8, Option<io::Error>) {
     let deadline = Instant::now() + locked_memory_wait(wanted);
     let mut holds = Vec::new();
@@ -133,7 +133,7 @@ pub(super) fn rehearse(shards: u8, wanted: Io) -> (u8, Option<io::Error>) {
                 Ok(engine) => (Some(engine), Ok(())),
                 Err(error) => (None, Err(error)),
             };
-            // The receiver is there: it waits for this.
+            // This cannot fail, because the receiver is waiting for it.
             let _ = tell.send(outcome);
             // The engine lives until the other end of this channel is dropped.
             let _ = held.recv();
@@ -152,7 +152,7 @@ pub(super) fn rehearse(shards: u8, wanted: Io) -> (u8, Option<io::Error>) {
     }
     drop(holds);
     for thread in threads {
-        // A panic has been reported on the thread itself.
+        // A panic has already been reported on the thread itself.
         let _ = thread.join();
     }
     match failure {
@@ -161,7 +161,7 @@ pub(super) fn rehearse(shards: u8, wanted: Io) -> (u8, Option<io::Error>) {
     }
 }
 
-/// What an operator can do about an error in setting up io_uring.
+/// Advice for the operator on an error in setting up io_uring.
 pub(super) fn remedy(error: &io::Error) -> String {
     match errno_of(error) {
         Some(libc::ENOSYS) => "this kernel has no io_uring, or a seccomp filter hides it: use Linux \
@@ -193,7 +193,7 @@ pub(super) fn remedy(error: &io::Error) -> String {
     }
 }
 
-/// glommio's errors have no `errno`. It survives only in their kind or in their text.
+/// Recovers the `errno` from an error's kind or text, because glommio's errors do not keep it.
 fn errno_of(error: &io::Error) -> Option<i32> {
     if error.kind() == io::ErrorKind::OutOfMemory {
         return Some(libc::ENOMEM);

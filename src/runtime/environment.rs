@@ -1,4 +1,4 @@
-//! What a shard's thread uses of the other threads. *Start-up.*
+//! The handles through which a shard's thread reaches the other threads. *Start-up.*
 
 use super::account_changes::AccountChanges;
 use super::balance::Loads;
@@ -15,7 +15,7 @@ use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_routing::links::LinkNews;
 
-/// The same for all shards.
+/// The handles and settings shared by all shards.
 #[derive(Clone, Debug)]
 pub struct Environment {
     pub bells: Doorbells,
@@ -24,16 +24,16 @@ pub struct Environment {
     pub logger: Logger,
     pub passwords: PasswordWorkers,
     pub lookup_jobs: tokio::sync::mpsc::Sender<LookupJob>,
-    /// To the membership of the cluster.
+    /// Carries link events to the cluster membership.
     pub link_news: UnboundedSender<(ClientNumber, LinkNews)>,
-    /// With JetStream.
+    /// Set with JetStream.
     pub store: Option<StoreWorkers>,
     pub clock: Clock,
     pub idle_policy: IdlePolicy,
     pub account_changes: AccountChanges,
-    /// Carries the events of streams to the monitor.
+    /// Carries stream events to the monitor.
     pub history: tokio::sync::mpsc::Sender<Box<trunkline_jetstream::history::Event>>,
     pub listener_policies: ListenerPolicies,
-    /// With `placement: pack`.
+    /// Set with `placement: pack`.
     pub loads: Option<Loads>,
 }

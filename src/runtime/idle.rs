@@ -1,21 +1,20 @@
 //! Decides what an idle shard does: spin, linger or sleep. *Between turns.*
 //!
-//! A sleep costs the shard two context switches, and the thread that wakes it an interrupt to
-//! another core. A spin costs the core. Which one is right depends on the traffic
+//! A sleep costs the shard two context switches, and costs the waking thread an inter-processor
+//! interrupt. A spin occupies the core. The right choice depends on the traffic
 //! (docs/decisions/0006):
 //!
-//! - **Spin** where the next message nearly always comes within the budget, as from a client that
-//!   waits for each answer. With messages at random times, as from many independent clients, a spin
-//!   would waste the core.
-//!   It does not spin where several conversations are active either: a wake-up then serves several
-//!   of them. Waits for the disk are judged apart, so a client that waits for each acknowledgement
-//!   of a stream finds the shard awake.
-//! - **Linger** where many messages come a few at a time and no client waits for an answer. This is
-//!   a sleep that single messages do not end. Each turn then finds several messages, and no thread
-//!   pays for waking the shard. The shard also lingers after a turn with few messages. It does not
-//!   where another shard has gathered its messages already. The fewer messages come, the shorter it
-//!   lingers.
-//! - **Sleep** otherwise, until something comes.
+//! - **Spin** (busy-poll) if the next message nearly always arrives within the spin budget, as with
+//!   a client that waits for each response. If messages arrive at random times, as from many
+//!   independent clients, spinning would waste the core. The shard also does not spin while several
+//!   conversations are active, because one wakeup then serves several of them. Waits for the disk
+//!   are tracked separately, so a client that waits for each stream ack finds the shard awake.
+//! - **Linger** if many messages arrive a few at a time and no client is waiting for a response.
+//!   Lingering is a short sleep that single messages do not interrupt. Each turn then finds several
+//!   messages, and no thread pays for waking the shard. The shard also lingers after a turn with
+//!   few messages, but not if another shard has already batched its messages. The lower the message
+//!   rate, the shorter it lingers.
+//! - **Sleep** otherwise, until an event arrives.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -23,103 +22,108 @@ use trunkline_base::ids::ConnectionId;
 use trunkline_os::clock::Clock;
 use trunkline_routing::lanes::Fed;
 
-/// Arrivals from so many connections end the lingering: there is enough work for a turn.
+/// The number of arrivals that ends a linger early, because they are enough work for a turn.
 pub(super) const LINGER_ARRIVALS: usize = 64;
-/// The part of a core that the turns of a lingering shard may take. It lingers longer where they
-/// cost more.
+/// A lingering shard's turns may use `1 / LINGER_SHARE` of a core. It lingers longer if they cost
+/// more.
 const LINGER_SHARE: u32 = 8;
-/// From so many messages a second on, in and out, a shard lingers for all of `linger_us`. With
-/// fewer it has time to spare, and lingers for less in proportion.
+/// The rate, in messages per second in and out, at which a shard lingers for the full `linger_us`.
+/// Below it, the shard has time to spare, and lingers proportionally less.
 const RATE_FULL: f64 = 750_000.0;
-/// It lingers for this part of `linger_us` at any rate.
+/// The minimum fraction of `linger_us`, however low the rate.
 const LINGER_PART_MIN: f64 = 0.25;
-/// So many received bytes count as one more message in that rate.
+/// The number of received bytes that count as one more message in the rate.
 const MESSAGE_BYTES: u64 = 256;
-/// Messages, in and out, that lingering must be expected to gather: two publishes with their
-/// deliveries. With fewer, it would only delay them.
+/// Minimum number of messages, in and out, that a linger must be expected to batch: two publishes
+/// and their deliveries. With fewer, it would only add delay.
 const GATHERED_MIN: f64 = 4.0;
-/// With more messages or received bytes than this between two idle moments, lingering gains little.
-/// The senders of so fast a stream would fill the lanes and socket buffers of the sleeping shard,
-/// and have to wait.
+/// With more messages than this between two idle moments, or more received bytes than
+/// `GATHERED_BYTES_MAX`, lingering gains little. Senders that fast would fill the sleeping shard's
+/// lanes and socket buffers, and have to wait.
 const GATHERED_MAX: u64 = 2048;
 const GATHERED_BYTES_MAX: u64 = 256 * 1024;
-/// How long a shard does not linger after it has gathered nothing.
+/// How long a shard stops lingering after most lingers gathered nothing.
 const HOLD_OFF: Duration = Duration::from_millis(50);
-/// One in so many arrivals may be an answer or wait for one.
+/// The shard lingers only if at most one in this many arrivals is part of a request-response
+/// exchange.
 const TALK_SHARE: u64 = 64;
-/// With so many messages in a parcel, another shard has gathered them.
+/// The average number of messages per parcel at which another shard is considered to have batched
+/// them already.
 const GATHERED_PARCEL: u64 = 4;
 /// How often the shard decides whether to linger.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 
-/// How long waking takes, roughly. On bare metal it is a tenth of this, in a virtual machine up to
-/// the double.
+/// The approximate wakeup latency. It is a tenth of this on bare metal, and up to twice this in a
+/// virtual machine.
 const WAKING_TAKES: Duration = Duration::from_micros(30);
-/// A spin for the disk may last so many times longer, which covers the flush of a fast one.
+/// The factor by which a spin for the disk may exceed the usual budget. It covers an fsync on a
+/// fast disk.
 const DISK_SPIN_FACTOR: u32 = 6;
 const ODDS_MAX: i8 = 16;
-/// From here on, the shard spins.
+/// The score at which the shard spins.
 const ODDS_GOOD: i8 = 8;
-/// A long idle period counts as much as this many short ones: eight in nine must be short.
+/// The score lost for a long idle period, where a short one gains 1. So eight in nine must be
+/// short.
 const LONG_PERIOD: i8 = 8;
 
-/// How long a shard may spin and linger (`spin_us`, `linger_us`). Zero: never.
+/// How long a shard may spin and linger (`spin_us`, `linger_us`). Zero disables either.
 #[derive(Clone, Copy, Debug)]
 pub struct IdlePolicy {
-    /// The longest spin.
+    /// The maximum spin duration.
     pub spin: Duration,
     /// The longest delay that lingering may add to a message.
     pub linger: Duration,
 }
 
-/// What one shard has learned about its idle periods.
+/// One shard's statistics on its idle periods.
 #[derive(Debug)]
 pub(super) struct Idle {
     idle_policy: IdlePolicy,
-    /// Goes up with each idle period that was shorter than the spin budget, and down by more with
+    /// A score that rises with each idle period shorter than the spin budget, and falls faster with
     /// each longer one.
     odds: i8,
-    /// The odds for the first idle period after the shard has ordered file work.
+    /// The score for the first idle period after the shard has submitted file I/O.
     disk_odds: i8,
     awaits_disk: bool,
     lingers: bool,
     /// How long a linger lasts.
     period: Duration,
-    /// At most one conversation was active lately.
+    /// Whether at most one conversation was active recently.
     is_alone: bool,
     looked_at: Now,
-    /// The processor time of this thread then.
+    /// This thread's CPU time at the last decision.
     used: Duration,
     seen: Activity,
-    /// Idle moments since the last decision, and how many of them came without a message before.
+    /// The number of idle moments since the last decision. `empty_moments` counts those without a
+    /// new message.
     moments: u64,
     empty_moments: u64,
-    /// Messages at the last idle moment.
+    /// The message count at the last idle moment.
     messages: u64,
     holds_off_until: Now,
 }
 
-/// What a shard has done so far.
+/// A shard's cumulative activity counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Activity {
-    /// Messages taken in or delivered.
+    /// Messages received or delivered.
     pub(super) messages: u64,
-    /// Receives that have brought bytes, and the bytes.
+    /// The number of receives that returned data. `bytes` is their total size.
     pub(super) arrivals: u64,
     pub(super) bytes: u64,
-    /// How many of these followed something that was sent on the same connection: the client may
-    /// have waited for it.
+    /// The arrivals that followed a send on the same connection, so the client may have been
+    /// waiting for it.
     pub(super) talks: u64,
-    /// How many came from another connection than the two before. In a conversation, two
-    /// connections take turns.
+    /// The arrivals from a connection other than the previous two. In a conversation, two
+    /// connections alternate.
     strangers: u64,
     latest: [Option<ConnectionId>; 2],
-    /// Messages from other shards.
+    /// Messages received from other shards.
     pub(super) fed: Fed,
 }
 
 impl Activity {
-    /// So many bytes have come on this connection.
+    /// Records bytes received on a connection.
     #[inline]
     pub(super) fn heard(&mut self, id: ConnectionId, bytes: usize) {
         self.arrivals += 1;
@@ -152,14 +156,14 @@ impl Idle {
         }
     }
 
-    /// Whether the shard lingers in idle moments now.
+    /// Whether the shard currently lingers when idle.
     #[inline]
     pub(super) fn lingers(&self) -> bool {
         self.lingers
     }
 
-    /// How long to linger in this idle moment. `None`: not at all. `processor_time` is that of this
-    /// thread.
+    /// How long to linger in this idle moment, or `None` for not at all. `processor_time` reads
+    /// this thread's CPU time.
     pub(super) fn linger(
         &mut self,
         now: Now,
@@ -176,7 +180,7 @@ impl Idle {
         self.lingers.then_some(self.period)
     }
 
-    /// Decides whether to linger until the next look, and for how long.
+    /// Decides whether to linger, and for how long, until the next decision.
     fn look(
         &mut self,
         now: Now,
@@ -196,7 +200,7 @@ impl Idle {
         let parcels = activity.fed.parcels - seen.fed.parcels;
         let is_fed_by_one = arrivals == 0 && activity.fed.changes == seen.fed.changes;
         if self.lingers && 2 * empty_moments > moments {
-            // Messages come in bursts, and most sleeps have gathered nothing.
+            // Messages arrive in bursts, and most lingers gathered nothing.
             self.holds_off_until = now.after(HOLD_OFF);
         }
         let bytes = activity.bytes - seen.bytes;
@@ -223,7 +227,8 @@ impl Idle {
         }
     }
 
-    /// The shard has ordered file work, whose result is likely to end the next idle period.
+    /// Records that the shard submitted file I/O, whose result will probably end the next idle
+    /// period.
     pub(super) fn await_disk(&mut self) {
         self.awaits_disk = true;
     }
@@ -237,7 +242,7 @@ impl Idle {
             }
     }
 
-    /// The odds for the present idle period.
+    /// The score that applies to the current idle period.
     fn odds(&mut self) -> &mut i8 {
         if self.awaits_disk {
             &mut self.disk_odds
@@ -246,8 +251,8 @@ impl Idle {
         }
     }
 
-    /// Spins until `has_work`, if that is likely to pay. Gives whether work came; `None` if it has
-    /// not spun.
+    /// Spins until `has_work`, if that is likely to pay off. Returns whether work arrived, or
+    /// `None` if it did not spin.
     pub(super) fn spin(&mut self, clock: Clock, has_work: impl FnMut() -> bool) -> Option<bool> {
         let is_promising = self.is_alone && *self.odds() >= ODDS_GOOD;
         if self.idle_policy.spin.is_zero() || !is_promising {
@@ -255,12 +260,12 @@ impl Idle {
         }
         let came = clock.spin(self.spin_budget(), has_work);
         self.note(came);
-        // Otherwise the idle period goes on with a sleep.
+        // If no work arrived, the same idle period continues with a sleep.
         self.awaits_disk &= !came;
         Some(came)
     }
 
-    /// Learns from a sleep whether a spin would have been enough.
+    /// Updates the score from a sleep's duration, which shows whether a spin would have sufficed.
     pub(super) fn slept(&mut self, asleep: Duration) {
         self.note(asleep < self.spin_budget() + WAKING_TAKES);
         self.awaits_disk = false;
@@ -287,7 +292,7 @@ mod tests {
         linger: Duration::from_micros(200),
     };
 
-    /// In how many of a hundred idle periods it spins.
+    /// The number of spins in a hundred idle periods.
     fn spins(is_short: impl Fn(u32) -> bool) -> u32 {
         let mut idle = Idle::new(POLICY);
         let mut spins = 0;
@@ -348,12 +353,13 @@ mod tests {
         assert_eq!(spun, None);
     }
 
-    /// What it does so long after the start, on a core that this thread has for itself.
+    /// The linger decision at time `at`, for a thread that has a core to itself.
     fn linger(idle: &mut Idle, at: Duration, activity: Activity) -> Option<Duration> {
         idle.linger(Now::ZERO.after(at), activity, || at)
     }
 
-    /// Whether it lingers after this activity in one millisecond with so many idle moments.
+    /// Whether the shard lingers after this activity in one millisecond with `moments` idle
+    /// moments.
     fn lingers_after(idle_policy: IdlePolicy, moments: u64, activity: Activity) -> bool {
         let mut idle = Idle::new(idle_policy);
         for _ in 1..moments {
@@ -456,8 +462,8 @@ mod tests {
         assert!(!lingers_after(POLICY, 10, of_size(16 * 1024 + 1)));
     }
 
-    /// For how many of a hundred milliseconds it lingers, if a burst of so many messages comes at
-    /// this interval. When it does not linger, it sleeps until the next burst.
+    /// The milliseconds spent lingering out of a hundred, if bursts of `heap` messages arrive at
+    /// this interval. When not lingering, the shard sleeps until the next burst.
     fn lingers_among_heaps(heap: u64, every: Duration) -> u128 {
         let mut idle = Idle::new(IdlePolicy {
             linger: Duration::from_micros(50),

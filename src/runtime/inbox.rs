@@ -1,18 +1,19 @@
-//! Received bytes that sessions have not taken in yet, and which connection is next. *Hot path.*
+//! Queues received bytes until their sessions process them, and schedules connections fairly. *Hot
+//! path.*
 //!
-//! The shard takes in bytes of a connection until the connection has used up its share of the turn
-//! ([`trunkline_base::limits::HELPING_STEPS`]); the rest of its bytes waits.
-//! Connections that have had no share since their bytes came go before those that want another one.
-//! So a flooding client waits for the others, and they do not wait for it.
+//! The shard processes a connection's input until the connection has used up its share of the turn
+//! ([`trunkline_base::limits::HELPING_STEPS`]). The rest of its bytes wait. Connections that have
+//! not had a share since their bytes arrived go before those that need another one. So a flooding
+//! client waits for the others, and they do not wait for it.
 //!
 //! Invariants
-//! - The bytes of a connection are taken in in the order in which they came.
-//! - A connection whose bytes wait is listed exactly once.
-//! - If some connections wait for a first share and some for another one, neither group waits for
-//!   more than one turn of the other, and one short turn.
-//! - A single share may take more than the time of a turn. Then a *short turn* follows, with only
-//!   the first shares of clients that have logged in. So their answers wait for one long share, and
-//!   not for the next one too. Two short turns never follow each other.
+//! - A connection's bytes are processed in the order in which they arrived.
+//! - A connection with pending bytes is queued exactly once.
+//! - If some connections wait for a first share and others for a further one, neither group waits
+//!   for more than one turn of the other, plus one short turn.
+//! - A single share may take longer than a whole turn should. A *short turn* then follows, with
+//!   only the first shares of authenticated clients. So their responses wait for one long share,
+//!   and not for the next one too. Short turns are never consecutive.
 
 use super::driver::buffers::Lent;
 use rustix::io::Errno;
@@ -20,30 +21,31 @@ use std::collections::VecDeque;
 use trunkline_base::ids::ConnectionId;
 use trunkline_shards::session::close::CloseReason;
 
-/// Empty queues that a shard keeps for their memory.
+/// Maximum number of empty queues that a shard keeps for reuse.
 const SPARE_MAX: usize = 256;
 
-/// Connections whose bytes wait.
+/// The connections with pending input.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     first_helpings: VecDeque<ConnectionId>,
     second_helpings: VecDeque<ConnectionId>,
-    /// Whether this turn must begin with a second share, because the turn before gave none.
+    /// Whether this turn must start with a second share, because the previous turn gave none.
     owes_second: bool,
     /// Whether this turn has given a second share.
     has_heard_second: bool,
-    /// Whether this turn is a short one, and whether the next one is.
+    /// Whether this turn is a short one. `owes_short` says whether the next one will be.
     is_short: bool,
     owes_short: bool,
-    /// How many receive buffers wait.
+    /// The number of queued receive buffers.
     lent: usize,
-    /// How many other bytes wait.
+    /// The number of queued bytes outside receive buffers.
     kept_bytes: usize,
-    /// Empty queues. A connection has one only while something waits: most are idle.
+    /// Empty queues for reuse. Most connections are idle, so each holds a queue only while it has
+    /// pending input.
     spare: Vec<VecDeque<Part>>,
 }
 
-/// What waits of one connection, oldest first.
+/// One connection's pending input, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     parts: VecDeque<Part>,
@@ -52,28 +54,28 @@ pub(super) struct Waiting {
 
 #[derive(Debug)]
 pub(super) enum Part {
-    /// Bytes as they came from the socket.
+    /// Raw bytes from the socket.
     Received(Received),
     /// Bytes for the session, which have passed all stages.
     Opened(Kept),
-    /// Bytes that TLS has decrypted, for the stage behind it.
+    /// Bytes that TLS has decrypted, for the next stage.
     Decrypted(Kept),
-    /// The socket has ended.
+    /// The socket was closed or failed.
     SocketEnded(SocketEnd),
-    /// The decrypted stream has ended, and the socket has not.
+    /// The decrypted stream has ended, although the socket is still open.
     StreamEnded(CloseReason),
 }
 
-/// Where received bytes are.
+/// Where received bytes are stored.
 #[derive(Debug)]
 pub(super) enum Received {
     Lent(Lent),
-    /// They were copied, so that other connections have a buffer.
+    /// Copied out of the receive buffer, to free it for other connections.
     Copied(Kept),
 }
 
 impl Received {
-    /// Skips `count` bytes that were taken in. Says whether there are more.
+    /// Consumes `count` bytes. Returns whether any remain.
     pub(super) fn skip(&mut self, count: usize) -> bool {
         match self {
             Received::Lent(lent) => lent.skip(count),
@@ -82,7 +84,7 @@ impl Received {
     }
 }
 
-/// Bytes of which some may have been taken in.
+/// Owned bytes, of which a prefix may have been consumed.
 #[derive(Debug)]
 pub(super) struct Kept {
     bytes: Vec<u8>,
@@ -102,17 +104,17 @@ impl Kept {
         &mut self.bytes[self.taken..]
     }
 
-    /// Skips `count` bytes that were taken in. Says whether there are more.
+    /// Consumes `count` bytes. Returns whether any remain.
     pub(super) fn skip(&mut self, count: usize) -> bool {
         self.taken += count;
         self.taken < self.bytes.len()
     }
 }
 
-/// Why no more bytes come from a socket.
+/// Why a socket will receive no more bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SocketEnd {
-    /// The peer has closed its direction. It may still read.
+    /// The peer closed its sending direction. It may still read.
     Closed,
     Broken(Errno),
 }
@@ -131,7 +133,7 @@ impl Waiting {
         self.parts.is_empty()
     }
 
-    /// Removes the part that comes next.
+    /// Takes the next part.
     #[inline]
     pub(super) fn next(&mut self, inbox: &mut Inbox) -> Option<Part> {
         let part = self.parts.pop_front()?;
@@ -139,13 +141,13 @@ impl Waiting {
         Some(part)
     }
 
-    /// Puts back the rest of a part. It comes next.
+    /// Returns the rest of a part to the front of the queue.
     pub(super) fn put_back(&mut self, part: Part, inbox: &mut Inbox) {
         inbox.count_in(&part);
         self.parts.push_front(part);
     }
 
-    /// Adds a part at the end, and does not list the connection.
+    /// Appends a part, without scheduling the connection.
     pub(super) fn put_last(&mut self, part: Part, inbox: &mut Inbox) {
         inbox.count_in(&part);
         if self.parts.capacity() == 0 {
@@ -154,18 +156,18 @@ impl Waiting {
         self.parts.push_back(part);
     }
 
-    /// The connection moves to another shard. Nothing is in a receive buffer.
+    /// Detaches a connection that migrates to another shard. It must not hold any receive buffer.
     pub(super) fn leave(&mut self, inbox: &mut Inbox) {
         self.is_listed = false;
         self.parts.iter().for_each(|part| inbox.count_out(part));
     }
 
-    /// The connection has come from another shard. It is not listed yet.
+    /// Attaches a connection that migrated from another shard, without scheduling it.
     pub(super) fn enter(&mut self, inbox: &mut Inbox) {
         self.parts.iter().for_each(|part| inbox.count_in(part));
     }
 
-    /// Removes the last receive buffer. Returns it with its place.
+    /// Removes the last receive buffer, and returns it with its index.
     pub(super) fn take_last_lent(&mut self, inbox: &mut Inbox) -> Option<(usize, Lent)> {
         let is_lent = |part: &Part| matches!(part, Part::Received(Received::Lent(_)));
         let index = self.parts.iter().rposition(is_lent)?;
@@ -178,7 +180,7 @@ impl Waiting {
         }
     }
 
-    /// Puts copied bytes in the place of their receive buffer.
+    /// Inserts copied bytes at the index of their former receive buffer.
     pub(super) fn put_copied(&mut self, index: usize, bytes: Vec<u8>, inbox: &mut Inbox) {
         let part = Part::Received(Received::Copied(Kept::new(bytes)));
         inbox.count_in(&part);
@@ -187,14 +189,14 @@ impl Waiting {
 }
 
 impl Inbox {
-    /// Adds a part at the end, and lists the connection.
+    /// Appends a part, and schedules the connection.
     #[inline]
     pub(super) fn add(&mut self, id: ConnectionId, waiting: &mut Waiting, part: Part) {
         waiting.put_last(part, self);
         self.list(id, waiting);
     }
 
-    /// Lists a connection, unless it is listed.
+    /// Schedules a connection, unless it is already scheduled.
     #[inline]
     pub(super) fn list(&mut self, id: ConnectionId, waiting: &mut Waiting) {
         if !std::mem::replace(&mut waiting.is_listed, true) {
@@ -208,13 +210,13 @@ impl Inbox {
         self.owes_second = !had_their_turn && !self.is_short && !self.second_helpings.is_empty();
     }
 
-    /// A share has taken much more than the budget of a turn.
+    /// Records that a share took much more than a turn's budget.
     pub(super) fn note_long_share(&mut self) {
         self.owes_short = !self.is_short;
     }
 
-    /// Lets the connection that is next wait for another turn, if this one is short and its client
-    /// has not logged in: a login may take long. Returns whether it waits.
+    /// Defers the next connection to a later turn if this one is short and its client has not
+    /// authenticated, because a login may be slow. Returns whether it was deferred.
     #[inline]
     pub(super) fn puts_off(&mut self, id: ConnectionId, is_known: impl FnOnce() -> bool) -> bool {
         let waits = self.is_short && !is_known();
@@ -224,7 +226,7 @@ impl Inbox {
         waits
     }
 
-    /// The connection that is next. Call [`Inbox::heard`] when it has had its share.
+    /// Takes the next connection. Call [`Inbox::heard`] once it has had its share.
     #[inline]
     pub(super) fn next(&mut self) -> Option<ConnectionId> {
         if !std::mem::take(&mut self.owes_second)
@@ -240,7 +242,7 @@ impl Inbox {
         second
     }
 
-    /// A connection has had its share. Says whether it waits for another one.
+    /// Ends a connection's share. Returns whether it is queued for another.
     #[inline]
     pub(super) fn heard(&mut self, id: ConnectionId, waiting: &mut Waiting) -> bool {
         waiting.is_listed = !waiting.is_empty();
@@ -255,7 +257,7 @@ impl Inbox {
         waiting.is_listed
     }
 
-    /// The listed connections, beginning with the last one.
+    /// The scheduled connections, in reverse order.
     pub(super) fn last_first(&self) -> impl Iterator<Item = ConnectionId> {
         let last = self.second_helpings.iter().rev();
         last.chain(self.first_helpings.iter().rev()).copied()
@@ -266,12 +268,12 @@ impl Inbox {
         self.first_helpings.is_empty() && self.second_helpings.is_empty()
     }
 
-    /// How many receive buffers wait.
+    /// The number of queued receive buffers.
     pub(super) fn lent(&self) -> usize {
         self.lent
     }
 
-    /// How many bytes wait that are not in receive buffers.
+    /// The number of queued bytes outside receive buffers.
     pub(super) fn kept_bytes(&self) -> usize {
         self.kept_bytes
     }
@@ -313,7 +315,8 @@ mod tests {
         Part::Opened(Kept::new(text.to_vec()))
     }
 
-    /// Takes a share of `helping` bytes of the next connection. Returns its slot and the bytes.
+    /// Consumes a share of `helping` bytes from the next connection. Returns its slot and the
+    /// bytes.
     fn hear(inbox: &mut Inbox, all: &mut [Waiting], helping: usize) -> Option<(u32, Vec<u8>)> {
         let id = inbox.next()?;
         let waiting = &mut all[id.slot.index()];

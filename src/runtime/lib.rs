@@ -1,33 +1,33 @@
-//! The shards at work: their threads, their sockets, and the drivers for io_uring and epoll. No
-//! other crate has glommio, and only `os` has `unsafe` too.
+//! The shards' runtime: their threads, their sockets, and the io_uring and epoll drivers. This is
+//! the only crate that uses glommio, and the only one besides `os` that uses `unsafe`.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | **a shard at work** | |
-//! | `pump` | the turn of a shard, and its steps |
+//! | **a running shard** | |
+//! | `pump` | the shard's event loop: a turn and its steps |
 //! | `inbox` | received bytes that wait for their session |
 //! | `driver` | the shard's io_uring or epoll, and its receive buffers |
-//! | `socket` | the sockets of the shard, and what is in flight on each |
+//! | `socket` | the shard's sockets, and the operations in flight on each |
 //! | [`balance`] | which shard serves a connection |
-//! | [`idle`] | what a shard does without work: spin, linger or sleep |
-//! | `trimming` | when freed memory goes back to the system |
-//! | [`pulse`] | what a pump counts of its own work |
+//! | [`idle`] | what an idle shard does: spin, linger or sleep |
+//! | `trimming` | when freed memory is returned to the system |
+//! | [`pulse`] | the pump's statistics |
 //! | **connections** | |
 //! | [`listener`], [`unix_listener`] | listening sockets |
-//! | [`acceptor`] | new connections, and which shard gets them |
+//! | [`acceptor`] | accepting connections, and assigning them to shards |
 //! | `peer_credentials` | the process at the other end of a Unix socket |
 //! | **threads** | |
-//! | [`thread`], `engine` | the thread of a shard, and what it needs of the kernel |
+//! | [`thread`], `engine` | a shard's thread, and its kernel resources |
 //! | [`driver_choice`] | which driver the shards use |
-//! | [`environment`] | what that thread gets of the other threads |
+//! | [`environment`] | a shard's handles to the other threads |
 //! | [`directive`] | messages between threads |
-//! | [`doorbell`], `sleep_state` | the mailbox of a shard, and how to wake it |
-//! | [`account_changes`] | which accounts have more or fewer clients than a moment ago |
+//! | [`doorbell`], `sleep_state` | a shard's mailbox, and how to wake it |
+//! | [`account_changes`] | changes in the accounts' client counts |
 //! | [`password_worker`] | threads that compare passwords with bcrypt hashes |
 //! | [`probe`] | whether this machine can run the broker, and if not, what to do |
-//! | `send_queue` | asks the kernel how far the bytes of a TCP connection have come |
+//! | `send_queue` | queries the kernel's send queue of a TCP connection |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker and has no stable API: any release may change it.
 #![deny(unsafe_code)]
 
 pub mod acceptor;
@@ -54,18 +54,18 @@ pub mod thread;
 mod trimming;
 pub mod unix_listener;
 
-// The paths that these had inside this crate, for code outside this repository.
+// Re-exports at these items' former paths in this crate, for code outside this repository.
 #[doc(hidden)]
 pub use {
     trunkline_disk as store, trunkline_os::clock, trunkline_os::machine, trunkline_os::progress,
 };
 
-// `tests/atomics` gives `sleep_state` the atomics of loom under this name.
+// `tests/atomics` substitutes loom's atomics for `sleep_state` under this name.
 use std::sync::atomic;
 
 #[cfg(test)]
 mod tests {
-    /// Neither crate depends on the other, so each has a list.
+    /// Neither crate depends on the other, so each has its own list.
     #[test]
     fn shards_and_disk_know_the_same_services() {
         let shards = trunkline_shards::SERVICES;

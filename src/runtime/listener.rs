@@ -1,4 +1,4 @@
-//! Opens listening sockets for TCP. *At start.*
+//! Opens TCP listening sockets. *At startup.*
 
 #![allow(clippy::disallowed_methods, reason = "start-up, not a shard")]
 
@@ -13,18 +13,20 @@ use std::os::fd::OwnedFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Connections that may wait to be accepted. The kernel limits it to `somaxconn`.
+/// The listen backlog. The kernel caps it at `somaxconn`.
 const BACKLOG: i32 = 4096;
-/// How long an address may be in use before that is an error, and how often to try.
+/// How long to retry an address that is in use. `IN_USE_EVERY` is the retry interval.
 const IN_USE_WAIT_MAX: Duration = Duration::from_secs(1);
 const IN_USE_EVERY: Duration = Duration::from_millis(2);
 
-/// Listens on `host` and `port`. Port 0 means any free one. Gives the actual address.
+/// Listens on `host` and `port`, and returns the socket with its actual address. Port 0 picks any
+/// free port.
 ///
-/// As in nats-server, one socket listens on all IPv6 and IPv4 addresses, if the machine has IPv6.
+/// As in nats-server, a wildcard host listens on all IPv6 and IPv4 addresses with one socket, if
+/// the machine has IPv6.
 ///
 /// # Errors
-/// When the host name does not resolve, or the address is in use, not local or not allowed.
+/// If the host name does not resolve, or the address is in use, not local or not permitted.
 pub fn open(host: &str, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     let wants_all = matches!(host, "0.0.0.0" | "::" | "[::]" | "");
     if wants_all {
@@ -41,17 +43,18 @@ pub fn open(host: &str, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
         host.trim_matches(['[', ']'])
     };
     let address = match host.parse::<IpAddr>() {
-        // As in Go, an IPv4 address in the form of IPv6 counts as IPv4.
+        // As in Go, an IPv4-mapped IPv6 address counts as IPv4.
         Ok(ip) => SocketAddr::new(ip.to_canonical(), port),
         Err(_) => look_up(host, port)?,
     };
     open_address(address, false)
 }
 
-/// Resolves a name. Of several addresses, the first of IPv4 wins, as in nats-server: most clients
-/// of `localhost` dial 127.0.0.1.
+/// Resolves a host name. As in nats-server, the first IPv4 address is preferred, because most
+/// clients of `localhost` dial 127.0.0.1.
 ///
-/// The C library also accepts short addresses such as `0` or `127.1`. nats-server does not.
+/// Short numeric addresses such as `0` or `127.1` are rejected. The C library accepts them, but
+/// nats-server does not.
 fn look_up(host: &str, port: u16) -> io::Result<SocketAddr> {
     let last = host.trim_end_matches('.').rsplit('.').next();
     let is_number = last.is_some_and(|last| {
@@ -84,8 +87,8 @@ fn open_address(address: SocketAddr, dual: bool) -> io::Result<(OwnedFd, SocketA
     }
     // A restarted broker gets its port back, even while old connections are in `TIME_WAIT`.
     sockopt::set_socket_reuseaddr(&socket, true)?;
-    // The broker batches by itself, so Nagle's algorithm would only add delay. Accepted sockets
-    // inherit the option, which saves the acceptor a system call for each.
+    // The broker does its own batching, so Nagle's algorithm would only add delay. Accepted sockets
+    // inherit the option, which saves a system call for each.
     sockopt::set_tcp_nodelay(&socket, true)?;
     while_in_use(|| Ok(bind(&socket, &address)?))?;
     listen(&socket, BACKLOG)?;
@@ -93,11 +96,11 @@ fn open_address(address: SocketAddr, dual: bool) -> io::Result<(OwnedFd, SocketA
     Ok((socket, got))
 }
 
-/// Tries again while the address is in use, but not for long.
+/// Retries `attempt` for a short time while the address is in use.
 ///
-/// After a process was killed, the kernel still has its rings, and with them its listening socket,
-/// for some milliseconds, or longer on a busy machine. A restarted broker finds its address in use
-/// meanwhile.
+/// After a process is killed, the kernel keeps its rings, and with them its listening socket, for
+/// some milliseconds or longer on a busy machine. A restarted broker finds its address in use
+/// during that time.
 pub(super) fn while_in_use(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let deadline = Instant::now() + IN_USE_WAIT_MAX;
     loop {

@@ -1,14 +1,14 @@
-//! Threads that compare passwords with bcrypt hashes. A comparison takes too long for a shard.
+//! Worker threads that compare passwords with bcrypt hashes, which is too slow for a shard.
 //!
-//! - Each source address has a queue of its own, and the workers take one check of each queue in
-//!   turn. So a flood of guesses delays another client by one check at most.
-//! - All queues together have a limit. When there is no room, the newest check of the longest queue
-//!   is refused without a comparison. It would have come too late anyway.
-//! - A check whose client has gone is left out. So clients that connect again and again do not make
-//!   a queue longer.
-//! - Checks with the same password for the same hash are done together. So a service that comes
-//!   back with a hundred connections costs one comparison.
-//! - The threads have a low priority: shards go first on their core.
+//! - Each source address has its own queue, and the workers serve the queues round robin. So a
+//!   flood of guesses delays another client by at most one check.
+//! - The queues share one limit. When it is reached, the newest check of the longest queue is
+//!   rejected without a comparison. It would have finished too late anyway.
+//! - A check whose client has disconnected is skipped, so clients that keep reconnecting do not
+//!   lengthen a queue.
+//! - Checks of the same password against the same hash share one comparison. So a service that
+//!   reconnects with a hundred connections costs only one.
+//! - The threads run at low priority, so shards take precedence on their cores.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -28,17 +28,17 @@ use trunkline_os::machine::scheduler;
 use trunkline_os::work_queue::WorkQueue;
 use trunkline_routing::auth::{CheckResult, PasswordCheck};
 
-/// The priority of the workers. Where a shard and a worker want the same core, the worker gets a
-/// quarter of it. With less, a usual hash would take longer than clients wait for their login.
+/// The workers' nice value. If a shard and a worker compete for a core, the worker gets a quarter
+/// of it. With less, a typical hash would take longer than clients wait for their login.
 const NICENESS: i32 = 5;
 
-/// A handle to the workers. Clones share them. They end when the last handle is dropped.
+/// A handle to the workers, which clones share. The workers stop when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct PasswordWorkers {
     queue: Arc<StopOnDrop>,
 }
 
-/// Ends the workers when it is dropped.
+/// Stops the workers when dropped.
 #[derive(Debug)]
 struct StopOnDrop(Arc<Queue>);
 
@@ -57,18 +57,18 @@ struct Job {
 
 type Queue = WorkQueue<Waiting>;
 
-/// The checks that wait.
+/// The pending checks.
 #[derive(Debug, Default)]
 struct Waiting {
     /// The first queue is served next. No queue is empty.
     queues: VecDeque<AddressQueue>,
-    /// Checks in all queues.
+    /// The total number of checks in all queues.
     count: usize,
-    /// Checks that were refused for want of room. Their shards are still to be told.
+    /// Checks that were evicted for lack of capacity, and whose shards have not been notified yet.
     refused: Vec<Job>,
 }
 
-/// The checks of one address, the oldest first.
+/// The checks from one address, oldest first.
 #[derive(Debug)]
 struct AddressQueue {
     source: Option<Source>,
@@ -83,10 +83,10 @@ enum Task {
 }
 
 impl PasswordWorkers {
-    /// Starts `count` workers, at least one. They may run on the cores that their creator may use.
+    /// Starts `count` workers, but at least one. They inherit the calling thread's CPU affinity.
     ///
     /// # Errors
-    /// When a thread cannot be started.
+    /// If a thread cannot be started.
     pub fn start(count: usize, bells: &Doorbells) -> io::Result<PasswordWorkers> {
         let queue = Arc::new(Queue::default());
         let workers = PasswordWorkers {
@@ -105,8 +105,8 @@ impl PasswordWorkers {
         Ok(workers)
     }
 
-    /// Queues a check. The shard gets [`Directive::Checked`]. Returns whether there was
-    /// room.
+    /// Queues a check, whose result the shard receives as [`Directive::Checked`]. Returns `false`
+    /// if the queues are full.
     pub(super) fn submit(
         &self,
         shard: ShardId,
@@ -127,7 +127,7 @@ impl PasswordWorkers {
 }
 
 impl Waiting {
-    /// Puts a check at the end of its queue. Returns whether there was room.
+    /// Appends a check to its address's queue. Returns `false` if there is no capacity for it.
     fn push(&mut self, job: Job) -> bool {
         if self.count == PASSWORD_CHECKS_MAX {
             self.drop_unwanted();
@@ -151,8 +151,8 @@ impl Waiting {
         true
     }
 
-    /// Refuses a check of the longest queue, if that stays longer than one with `own_len` checks
-    /// and one more.
+    /// Evicts the newest check of the longest queue, if that queue has more than `own_len + 1`
+    /// checks.
     fn make_room(&mut self, own_len: usize) -> bool {
         if self.refused.len() == PASSWORD_CHECKS_MAX {
             return false;
@@ -161,7 +161,7 @@ impl Waiting {
         let Some(queue) = longest.filter(|queue| queue.jobs.len() > own_len + 1) else {
             return false;
         };
-        // The queue does not become empty: it is longer than one.
+        // The queue has more than one check, so it does not become empty.
         self.refused.extend(queue.jobs.pop_back());
         self.count -= 1;
         true
@@ -171,7 +171,7 @@ impl Waiting {
         self.retain(|job| job.check.is_wanted());
     }
 
-    /// The next check of the queue whose turn it is.
+    /// Takes the next task: a pending rejection, or else the next check in round-robin order.
     fn pop(&mut self) -> Option<Task> {
         if let Some(job) = self.refused.pop() {
             return Some(Task::Refuse(job));
@@ -190,7 +190,7 @@ impl Waiting {
         None
     }
 
-    /// Takes out all checks that wait for the same comparison.
+    /// Removes all checks that need the same comparison as `check`.
     fn take_same(&mut self, check: &PasswordCheck) -> Vec<Job> {
         let mut same = Vec::new();
         for queue in &mut self.queues {
@@ -214,8 +214,8 @@ impl Waiting {
     }
 }
 
-/// Works until no more checks can come. `done` hears whether a password is right, or `None` if
-/// its check was refused.
+/// Runs checks until the queue is closed. `done` receives whether the password is correct, or
+/// `None` if the check was rejected.
 fn work(queue: &Queue, mut done: impl FnMut(Job, Option<bool>)) {
     while let Some(task) = queue.next(Waiting::pop) {
         match task {
@@ -283,7 +283,7 @@ mod tests {
         ConnectionId { slot, reuse: 0 }
     }
 
-    /// Checks from some addresses, and the answers in their order.
+    /// Queues checks from several addresses, and collects the results in order.
     struct Arrivals {
         queue: StopOnDrop,
         claimants: Vec<Arc<Claimant>>,
@@ -297,7 +297,7 @@ mod tests {
             }
         }
 
-        /// Queues a check. Returns whether there was room.
+        /// Queues a check. Returns whether it was accepted.
         fn bring(&mut self, slot: u32, from: u8, given: &str) -> bool {
             let (mut check, claimant) = check(given);
             check.come_from(Source::V4([10, 0, 0, from].into()));
@@ -372,7 +372,7 @@ mod tests {
         );
         assert!(arrivals.bring(1000, 2, "secret"));
         assert!(arrivals.bring(1001, 2, "secret"));
-        // Two clients of the flood have gone, which makes room.
+        // Two of the flood's clients disconnect, which frees capacity.
         arrivals.claimants.drain(..2);
         assert!(arrivals.bring(1002, 1, "secret"));
         let answers = arrivals.answers();
@@ -385,7 +385,7 @@ mod tests {
                 .count(),
             3
         );
-        // The last checks of the flood were refused.
+        // The flood's last checks were rejected.
         assert_eq!(answers[..2], [(max - 2, None), (max - 1, None)]);
         assert_eq!((of(0).count(), of(1).count()), (0, 0));
         assert_eq!(answers.len(), PASSWORD_CHECKS_MAX - 2 + 3);

@@ -1,7 +1,8 @@
-//! Asks the kernel which process is at the other end of a Unix socket. *Once per connection.*
+//! Queries the credentials of the process at the other end of a Unix socket. *Once per connection.*
 //!
-//! Why `unsafe`: `getsockopt` with structures. rustix has `SO_PEERCRED`, but its pid cannot be 0,
-//! which the kernel gives for processes of another pid namespace. It does not have `SO_PEERGROUPS`.
+//! Why `unsafe`: it calls `getsockopt` with raw structures. rustix supports `SO_PEERCRED`, but its
+//! pid type cannot be 0, which the kernel returns for processes in another pid namespace. It does
+//! not support `SO_PEERGROUPS`.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -9,15 +10,15 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use trunkline_base::peer_address::Peer;
 
-/// Groups that fit into the first answer. Few processes are in more.
+/// The initial buffer size, in groups. Few processes are in more.
 const GROUPS_AT_ONCE: usize = 32;
-/// The limit of the kernel.
+/// The kernel's limit on supplementary groups.
 const GROUPS_MAX: usize = 65_536;
 
-/// The process, with the user and the groups that it had when it connected.
+/// The peer process, with the user and groups that it had when it connected.
 ///
 /// # Errors
-/// When the kernel has no answer: this is not a connected Unix socket.
+/// If `socket` is not a connected Unix socket.
 pub(super) fn of(socket: BorrowedFd<'_>) -> io::Result<Peer> {
     let mut found = MaybeUninit::<libc::ucred>::uninit();
     let mut len = length(size_of::<libc::ucred>());
@@ -37,7 +38,7 @@ pub(super) fn of(socket: BorrowedFd<'_>) -> io::Result<Peer> {
     if len != length(size_of::<libc::ucred>()) {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    // SAFETY: the kernel has written the whole structure, which has only numbers.
+    // SAFETY: the kernel has written the whole structure, which consists only of integers.
     let found = unsafe { found.assume_init() };
     Ok(Peer {
         pid: u32::try_from(found.pid).unwrap_or_default(),
@@ -68,7 +69,7 @@ fn groups(socket: BorrowedFd<'_>) -> io::Result<Vec<u32>> {
             return Ok(groups);
         }
         let error = io::Error::last_os_error();
-        // There are more groups. The kernel has given their number.
+        // On `ERANGE`, the buffer was too small, and the kernel has returned the required size.
         if error.raw_os_error() != Some(libc::ERANGE)
             || !(groups.len()..=GROUPS_MAX).contains(&count)
         {
@@ -109,7 +110,7 @@ mod tests {
     #[test]
     fn a_tcp_socket_has_no_process() {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
-        // The kernel has no answer, or one without a process.
+        // The kernel returns an error, or credentials without a process.
         if let Ok(peer) = of(socket.as_fd()) {
             assert_eq!((peer.pid, peer.user), (0, u32::MAX));
         }

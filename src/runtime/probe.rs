@@ -1,7 +1,7 @@
-//! Whether this machine can run the broker, and on which driver. *Start-up, and `doctor`.*
+//! Checks whether this machine can run the broker, and on which driver. *Start-up, and `doctor`.*
 //!
-//! The broker asks this first. glommio ends the process when the kernel is too old, and "Operation
-//! not permitted" does not tell an operator which of five settings to change.
+//! The broker runs these checks first, because glommio aborts the process on a kernel that is too
+//! old, and "Operation not permitted" does not tell an operator which of five settings to change.
 
 use super::doorbell::Doorbells;
 use super::driver::{Driver, ring};
@@ -12,7 +12,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_configuration::config::{Io, Pin};
 use trunkline_os::machine::{cores, locked_memory};
 
-/// The oldest kernel that has all features.
+/// The oldest kernel version that has all required features.
 const KERNEL_MIN: (u32, u32) = (6, 1);
 
 /// The result of one check.
@@ -21,20 +21,20 @@ pub struct Finding {
     pub what: &'static str,
     /// What was found.
     pub found: String,
-    /// What to do about it, if it keeps the broker from running.
+    /// What to do, if the finding prevents the broker from running.
     pub remedy: Option<String>,
 }
 
-/// What the checks say of a start.
+/// The results of all checks.
 #[derive(Debug)]
 pub struct Diagnosis {
     pub findings: Vec<Finding>,
-    /// Findings that do not keep the broker from running, such as a forbidden io_uring.
+    /// Findings that do not prevent the broker from running, such as io_uring being forbidden.
     pub warnings: Vec<Finding>,
 }
 
-/// Runs all checks, and then does what a start with so many shards does. A finding without a remedy
-/// is good.
+/// Runs all checks, and then a dry run of startup with `shards` shards. A finding without a remedy
+/// has passed.
 pub fn examine(shards: Option<u8>, memory_limit: Option<u64>, pin: Pin, wanted: Io) -> Diagnosis {
     let (shards, why_fewer) = cores::shard_count(shards, memory_limit);
     let mut findings = Vec::new();
@@ -70,7 +70,7 @@ pub fn examine(shards: Option<u8>, memory_limit: Option<u64>, pin: Pin, wanted: 
     Diagnosis { findings, warnings }
 }
 
-/// The first finding that keeps io_uring from the broker, without starting shards.
+/// The first finding that rules out io_uring. Does not start any shards.
 pub(super) fn obstacle() -> Option<Finding> {
     look().into_iter().find(|finding| finding.remedy.is_some())
 }
@@ -157,7 +157,7 @@ fn memlock() -> Finding {
 
 fn io_uring() -> Finding {
     let (found, remedy) = match try_ring() {
-        // This is not about the memory limit: the shards wait for memory.
+        // Not a failure here, because the shards wait for lockable memory.
         Err((_, error)) if error.kind() == io::ErrorKind::OutOfMemory => {
             ("available, if memory can be locked".to_owned(), None)
         }
@@ -171,7 +171,8 @@ fn io_uring() -> Finding {
     }
 }
 
-/// Builds a small ring. The kernel returns its locked memory late, and the shards need it.
+/// Builds a ring. It is small, because the kernel is slow to release its locked memory, which the
+/// shards need.
 fn try_ring() -> Result<(), (&'static str, io::Error)> {
     ring::builder()
         .setup_cqsize(16)
@@ -206,7 +207,7 @@ fn placement(shards: u8, pin: Pin) -> Finding {
     Finding {
         what: "cores",
         found: format!("{have} in the affinity mask{pinned}"),
-        // The kernel runs this process, so there is a core.
+        // This process is running, so there is at least one core.
         remedy: None,
     }
 }

@@ -1,26 +1,28 @@
-//! What a pump counts about its own work, once per turn at most. *Hot path.*
+//! The pump's statistics, updated at most once per turn. *Hot path.*
 //!
-//! This reads no clock. A turn with work lasts until the next one begins or the shard rests.
+//! This module reads no clock. A busy turn is taken to last until the next one starts or the shard
+//! goes idle.
 
 use trunkline_base::clock::Now;
 use trunkline_base::histogram::Histogram;
 
-/// Counts since the start of the shard.
+/// Cumulative counters since the shard started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pulse {
     pub turns: u64,
-    /// The durations of turns with work.
+    /// The durations of busy turns.
     pub turn_times: Histogram,
-    /// How often it has spun, and how often work came meanwhile.
+    /// The number of times the shard busy-polled. `spins_paid` counts those during which work
+    /// arrived.
     pub spins: u64,
     pub spins_paid: u64,
-    /// How often it has lingered.
+    /// The number of times the shard lingered.
     pub lingers: u64,
     pub parks: u64,
-    /// Receives with bytes, and sends.
+    /// The number of receives that returned data.
     pub reads: u64,
     pub sends: u64,
-    /// When the last turn began, if it had work.
+    /// The start of the last turn, if it was busy.
     began_at: Option<Now>,
 }
 
@@ -33,7 +35,7 @@ impl Pulse {
         }
     }
 
-    /// The shard has no work for now.
+    /// Records that the shard has gone idle.
     #[inline]
     pub(super) fn rests(&mut self, now: Now) {
         if let Some(began_at) = self.began_at.take() {

@@ -1,32 +1,36 @@
-//! Asks the kernel how far the bytes of a TCP connection have come. *Once for each ping of a link,
-//! while a send waits, and while a server of a JetStream cluster is silent.*
+//! Queries the state of a TCP connection's send queue. *Once per link ping, while a send is
+//! blocked, and while a server of a JetStream cluster is silent.*
 //!
-//! Why `unsafe`: rustix does not have `TCP_INFO`. The kernel only writes into an array of bytes
-//! whose length it is told.
+//! Why `unsafe`: rustix does not support `TCP_INFO`. The kernel only writes into a byte array whose
+//! length it is given.
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 use trunkline_shards::session::route::SendQueue;
 
-/// Where `tcpi_bytes_acked` and `tcpi_notsent_bytes` are in `struct tcp_info`, since Linux 4.6.
+/// The offsets of `tcpi_bytes_acked` and `tcpi_notsent_bytes` in `struct tcp_info`, present since
+/// Linux 4.6.
 const ACKED_AT: usize = 120;
 const UNSENT_AT: usize = 144;
-/// `tcpi_retransmits` and `tcpi_probes` count the timeouts and the probes since the last answer.
+/// The offsets of `tcpi_retransmits` and `tcpi_probes`, which count the timeouts and probes since
+/// the last response.
 const RETRANSMITS_AT: usize = 2;
 const PROBES_AT: usize = 3;
-/// `tcpi_last_data_recv` and `tcpi_last_ack_recv` are in milliseconds.
+/// The offsets of `tcpi_last_data_recv` and `tcpi_last_ack_recv`, which are in milliseconds.
 const LAST_DATA_AT: usize = 52;
 const LAST_ACK_AT: usize = 56;
-/// `tcpi_snd_wnd` is there since Linux 5.4.
+/// The offset of `tcpi_snd_wnd`, present since Linux 5.4.
 const WINDOW_AT: usize = 228;
 const INFO_BYTES: usize = WINDOW_AT + 4;
-/// With an open window, the kernel counts the packets that it could not send as probes.
+/// The probe count at which a peer with an open window is unresponsive. The kernel then counts the
+/// packets that it could not send as probes.
 const PROBES_MIN: u8 = 2;
-/// A kernel limits its answers to probes, so it may pass over one while the next is on its way.
+/// The same for a closed window. A kernel rate-limits its responses to probes, so it may skip one
+/// while the next is in flight.
 const PROBES_OF_CLOSED_WINDOW_MIN: u8 = 3;
 
-/// `None` if the kernel does not say it.
+/// Returns `None` if the kernel does not report the values.
 pub(super) fn of(socket: BorrowedFd<'_>) -> Option<SendQueue> {
     let mut info = [0_u8; INFO_BYTES];
     let mut len = libc::socklen_t::try_from(INFO_BYTES).ok()?;
@@ -51,7 +55,8 @@ fn read(info: &[u8]) -> Option<SendQueue> {
     let retransmits = *info.get(RETRANSMITS_AT)?;
     let probes = *info.get(PROBES_AT)?;
     let is_unanswered = match number(WINDOW_AT) {
-        // A receiver without room drops what is repeated, and answers ever more seldom.
+        // Ignore retransmits: a receiver with a closed window drops them, and responds less and
+        // less often.
         Some(0) => probes >= PROBES_OF_CLOSED_WINDOW_MIN,
         _ => retransmits > 0 || probes >= PROBES_MIN,
     };

@@ -1,7 +1,7 @@
-//! The sockets of a shard: bytes, not meaning. *Hot path.*
+//! A shard's sockets. This module handles bytes only, and knows no protocol. *Hot path.*
 //!
-//! A [`Socket`] is a [`Transport`] and what this shard does with it. The transport belongs to no
-//! shard, so a connection can take it to another one.
+//! A [`Socket`] is a [`Transport`] plus this shard's I/O state for it. The transport is not tied to
+//! a shard, so a connection can take it along when it migrates.
 
 use super::inbox::{SocketEnd, Waiting};
 use rustix::io::Errno;
@@ -16,71 +16,73 @@ use trunkline_protocols::wire::handshake::Handshake;
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_routing::router::SendBatch;
 
-/// After its session is over, a connection must take some of the bytes that it is owed within this
-/// time, and all of them within the other (nats-server's `write_deadline`).
+/// After its session ends, a connection must accept some of its pending bytes within this time, and
+/// all of them within `CLOSING_MAX` (nats-server's `write_deadline`).
 pub(super) const CLOSING_STALL_MAX: Duration = Duration::from_secs(1);
 const CLOSING_MAX: Duration = Duration::from_secs(10);
-/// How long a client may finish sending a message that was refused.
+/// How long a client may take to finish sending a message that was rejected.
 const DRAIN_MAX: Duration = Duration::from_millis(200);
-/// Slices that one send can name (`UIO_MAXIOV`).
+/// Maximum number of slices per send (`UIO_MAXIOV`).
 const SLICES_MAX: usize = 1024;
 
-/// A connected socket with the stages on it. It names no shard, ring or slot.
+/// A connected socket with its stages. It refers to no shard, ring or slot.
 #[derive(Debug)]
 pub(super) struct Transport {
     descriptor: OwnedFd,
     /// `None` for a plain connection, which needs no stages.
     pub(super) stages: Option<Box<Stages>>,
-    /// The acceptor has counted the connection, and has to learn when it is gone.
+    /// Whether the acceptor counts the connection, and so must be notified when it is gone.
     pub(super) is_counted: bool,
-    /// The other end is a server of the cluster.
+    /// Whether the peer is another server.
     pub(super) is_link: bool,
-    /// The peer has closed its direction, or the connection is broken: no more bytes come.
+    /// Whether no more bytes will arrive, because the peer closed its direction or the connection
+    /// broke.
     pub(super) has_ended: bool,
-    /// Nothing that is sent can arrive any more.
+    /// Whether nothing that is sent can arrive any more.
     pub(super) is_broken: bool,
 }
 
-/// The socket of a connection of this shard.
+/// The socket of a connection on this shard.
 #[derive(Debug)]
 pub(super) struct Socket {
     pub(super) id: ConnectionId,
     pub(super) transport: Transport,
-    /// A multishot receive is armed.
+    /// Whether a receive is armed.
     pub(super) is_receiving: bool,
-    /// The armed receive has been cancelled and will end soon.
+    /// Whether the armed receive has been cancelled and will end soon.
     pub(super) is_cancelled: bool,
-    /// The session wants bytes. Not while its publisher is paused.
+    /// Whether the session wants input. `false` while its publisher is paused.
     pub(super) wants_bytes: bool,
-    /// The connection is about to leave for another shard. Nothing is received.
+    /// Whether the connection is about to migrate to another shard. Nothing is received meanwhile.
     pub(super) is_leaving: bool,
-    /// It has come from another shard, and the rest of its outbox has not. Nothing is read.
+    /// Whether the connection has migrated here, but the rest of its outbox has not arrived.
+    /// Nothing is read meanwhile.
     pub(super) is_arriving: bool,
-    /// Received bytes that the session has not taken yet.
+    /// Received bytes that the session has not consumed yet.
     pub(super) waiting: Waiting,
-    /// The last turn in which bytes came.
+    /// The last turn in which bytes were received.
     pub(super) received_in_turn: u64,
-    /// The last turn in which the connection has got some of the budget for deflating.
+    /// The last turn in which the connection used some of the deflate budget.
     pub(super) deflated_in_turn: u64,
-    /// Something was sent since bytes last came.
+    /// Whether anything was sent since bytes were last received.
     pub(super) was_sent_to: bool,
-    /// The handshake is in the queue of those that can go on.
+    /// Whether the handshake is in the ready queue.
     pub(super) is_handshake_queued: bool,
     pub(super) in_flight: Option<InFlight>,
-    /// Something has to be sent once `in_flight` is gone.
+    /// Whether another send is due once `in_flight` completes.
     pub(super) wants_send: bool,
-    /// The session is over. What it has written may still be sent, until this deadline.
+    /// Set once the session has ended. Its pending output may still be sent until this deadline.
     pub(super) closing: Option<Box<CloseDeadline>>,
 }
 
-/// How long a connection whose session is over has time to take the bytes that it is owed.
+/// The deadlines by which a closing connection must accept its pending bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CloseDeadline {
-    /// Bytes owed when progress was last seen.
+    /// The pending bytes when progress was last seen.
     owed: usize,
     stalls_at: Now,
     ends_at: Now,
-    /// Until then, bytes of the client are received and dropped.
+    /// Until this time, the client's bytes are received and discarded.
     drains_until: Now,
 }
 
@@ -102,7 +104,8 @@ impl CloseDeadline {
         self.drains_until = now.after(DRAIN_MAX);
     }
 
-    /// Whether the time is over, if this many bytes are owed now.
+    /// Records progress, given that `owed` bytes are now pending. Returns whether a deadline has
+    /// passed.
     pub(super) fn check_expired(&mut self, now: Now, owed: usize) -> bool {
         if owed < self.owed {
             self.owed = owed;
@@ -112,14 +115,14 @@ impl CloseDeadline {
     }
 }
 
-/// The sockets of a shard, by the slots of their connections.
+/// A shard's sockets, indexed by connection slot.
 #[derive(Debug, Default)]
 pub(super) struct Sockets {
     by_slot: Vec<Option<Socket>>,
 }
 
 impl Sockets {
-    /// Puts a transport into the slot of its connection, which is free.
+    /// Inserts a transport into its connection's slot, which must be free.
     pub(super) fn insert(&mut self, id: ConnectionId, transport: Transport) -> &mut Socket {
         let index = id.slot.index();
         if self.by_slot.len() <= index {
@@ -128,14 +131,14 @@ impl Sockets {
         self.by_slot[index].insert(Socket::new(id, transport))
     }
 
-    /// The socket of a connection. `None` if it is gone, even if its slot has another connection.
+    /// A connection's socket. Returns `None` if it is gone, even if the slot has been reused.
     #[inline]
     pub(super) fn get(&mut self, id: ConnectionId) -> Option<&mut Socket> {
         let socket = self.by_slot.get_mut(id.slot.index())?.as_mut()?;
         (socket.id == id).then_some(socket)
     }
 
-    /// Takes the transport of a connection out of its slot. The kernel must have let go of its
+    /// Removes a connection's transport from its slot. The kernel must no longer reference its
     /// loads.
     pub(super) fn remove(&mut self, id: ConnectionId) -> Option<Transport> {
         let socket = self.by_slot[id.slot.index()].take()?;
@@ -155,42 +158,43 @@ impl Sockets {
     }
 }
 
-/// A load that the kernel has not taken as a whole.
+/// A load that the kernel has not fully accepted.
 #[derive(Debug)]
 pub(super) struct InFlight {
     pub(super) load: Load,
     pub(super) sent: usize,
-    /// The ring has a pointer into the load, which must stay unchanged until the send completes.
+    /// Whether the ring holds a pointer into the load, which must then stay unchanged until the
+    /// send completes.
     pub(super) in_kernel: bool,
 }
 
-/// What is sent at once.
+/// The data of one send.
 #[derive(Debug)]
 pub(super) enum Load {
     Plain(SendBatch),
-    /// A batch as it is, behind the head of its WebSocket frame.
+    /// An unmodified batch, preceded by its WebSocket frame header.
     Framed {
         head: Vec<u8>,
         batch: SendBatch,
     },
-    /// What stages have made of a batch, and what they send by themselves.
+    /// The stages' encoding of a batch, plus any bytes of their own.
     Staged {
         bytes: Vec<u8>,
         batch: Option<SendBatch>,
     },
 }
 
-/// How far a load has come.
+/// The progress of a load after one send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Progress {
-    /// Bytes of the batch that one send has taken.
+    /// The bytes of the batch that this send covered.
     pub(super) of_batch: usize,
-    /// How much of the load has been sent by now. `None`: all of it.
+    /// The offset of the unsent rest of the load. `None` if all of it was sent.
     pub(super) rest_from: Option<usize>,
 }
 
 impl Load {
-    /// The progress when the kernel takes `taken` bytes behind the first `sent`.
+    /// The progress when the kernel accepts `taken` bytes after the first `sent`.
     #[inline]
     pub(super) fn progress(&self, sent: usize, taken: usize) -> Progress {
         let now = sent + taken;
@@ -217,8 +221,8 @@ impl Load {
         }
     }
 
-    /// How many bytes of the batch are among the first `sent` of the load. In a staged load, the
-    /// batch is spread evenly.
+    /// The number of batch bytes within the first `sent` bytes of the load. For a staged load, this
+    /// is interpolated linearly.
     #[inline]
     fn of_batch(&self, sent: usize) -> usize {
         match self {
@@ -248,20 +252,20 @@ impl Transport {
         }
     }
 
-    /// Takes the descriptor to close it.
+    /// Takes the descriptor, in order to close it.
     pub(super) fn into_descriptor(self) -> OwnedFd {
         self.descriptor
     }
 
-    /// Makes the kernel drop its unsent bytes when the socket is closed, and send a reset.
+    /// Makes closing the socket discard its unsent bytes and send a reset.
     pub(super) fn reset_on_close(&self) {
-        // An error means that the connection is gone already.
+        // An error means that the connection is already gone.
         let _ = rustix::net::sockopt::set_socket_linger(&self.descriptor, Some(Duration::ZERO));
     }
 
-    /// Ends the connection in both directions. An armed receive ends, too.
+    /// Shuts down both directions, which also ends an armed receive.
     pub(super) fn shut_down(&self) {
-        // An error means that the connection is gone already.
+        // An error means that the connection is already gone.
         let _ = rustix::net::shutdown(&self.descriptor, rustix::net::Shutdown::Both);
     }
 }
@@ -287,7 +291,7 @@ impl Socket {
         }
     }
 
-    /// The stages, while the connection is not closing.
+    /// The stages, unless the connection is closing.
     #[inline]
     pub(super) fn stages(&mut self) -> Option<&mut Stages> {
         match self.closing {
@@ -296,12 +300,12 @@ impl Socket {
         }
     }
 
-    /// The handshake, until it is over.
+    /// The handshake, while it is in progress.
     pub(super) fn handshake(&mut self) -> Option<&mut Handshake> {
         self.stages()?.handshake()
     }
 
-    /// Whether the stages have something to send by themselves, closing or not.
+    /// Whether the stages have bytes of their own to send, even if the connection is closing.
     pub(super) fn stages_owe_bytes(&self) -> bool {
         let stages = self.transport.stages.as_ref();
         stages.is_some_and(|stages| stages.owe_bytes())
@@ -313,20 +317,20 @@ impl Socket {
         !self.transport.has_ended && self.closing.is_none()
     }
 
-    /// Whether the session is over and the client may still be sending.
+    /// Whether the session has ended and the client may still be sending.
     #[inline]
     pub(super) fn is_draining(&self, now: Now) -> bool {
         let deadline = self.closing.as_ref();
         !self.transport.has_ended && deadline.is_some_and(|deadline| now < deadline.drains_until)
     }
 
-    /// Notes that no more bytes come.
+    /// Records that no more bytes will arrive.
     pub(super) fn end(&mut self, end: SocketEnd) {
         self.transport.has_ended = true;
         self.transport.is_broken |= matches!(end, SocketEnd::Broken(_));
     }
 
-    /// The server's end of the connection.
+    /// The local address of the connection.
     pub(super) fn local_address(&self) -> Option<SocketAddr> {
         let address = getsockname(&self.transport.descriptor).ok()?;
         let address = SocketAddr::try_from(address).ok()?;
@@ -338,8 +342,8 @@ impl Socket {
         self.transport.descriptor.as_fd()
     }
 
-    /// Sends what the socket takes right now of a load, from `skip` on. Gives how many bytes that
-    /// are.
+    /// Sends as much of a load as the socket accepts without blocking, starting at offset `skip`.
+    /// Returns the number of bytes sent.
     pub(super) fn send_now(&self, load: &Load, skip: usize) -> Result<usize, Errno> {
         let descriptor = self.descriptor();
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
@@ -360,7 +364,7 @@ impl Socket {
             },
         };
         match sent {
-            // There is no room right now.
+            // Nothing can be sent right now.
             Err(Errno::AGAIN | Errno::INTR | Errno::NOBUFS) => Ok(0),
             other => other,
         }

@@ -14,12 +14,12 @@ use trunkline_os::machine::cores::{self, Core};
 use trunkline_os::machine::scheduler;
 use trunkline_shards::shard::Shard;
 
-/// Starts the thread of a shard, pinned to `core` if there is one for it alone. `begin` makes the
-/// shard on that thread, which it never leaves. It is boxed so that this function is not generic:
-/// otherwise the caller's crate would compile it, at that crate's optimisation level.
+/// Starts a shard's thread, pinned to `core` if it has a dedicated one. `begin` builds the shard on
+/// that thread, which the shard never leaves. It is boxed to keep this function non-generic:
+/// otherwise it would be compiled in the caller's crate, at that crate's optimisation level.
 ///
 /// # Errors
-/// When the thread cannot be made. Later errors come as a [`Report::Failed`].
+/// If the thread cannot be created. Later errors are sent as a [`Report::Failed`].
 pub fn spawn(
     id: ShardId,
     begin: Box<dyn FnOnce() -> Shard + Send>,
@@ -46,7 +46,7 @@ fn run(
     listening_sockets: Option<ListeningSockets>,
     environment: Environment,
 ) -> Result<(), String> {
-    // This comes before the thread has any memory, so that the memory is near the core.
+    // Pin before the thread allocates, so that its memory is local to the core.
     if let Some(core) = core
         && let Err(why) = cores::pin_this_thread(core)
     {

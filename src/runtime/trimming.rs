@@ -1,31 +1,33 @@
-//! When a shard lets the allocator give freed memory back to the system. *Between turns.*
+//! Decides when a shard makes the allocator return freed memory to the system. *Between turns.*
 //!
-//! mimalloc does that only while it allocates. So a server that becomes idle would keep what the
-//! cache of its streams has given up, the backlogs of its clients, and the old copies of tables.
+//! mimalloc only does that while it allocates. So a server that goes idle would otherwise keep the
+//! memory of evicted stream cache entries, client backlogs, and old copies of tables.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// A shard trims when it has slept for so long. A busy one with streams trims before a sleep, but
-/// seldom: it may take milliseconds, and the memory is soon needed again.
+/// A shard trims after sleeping for this long. A busy shard with streams trims before a sleep, but
+/// only every `BUSY_EVERY`, because a trim may take milliseconds and the memory is soon needed
+/// again.
 const QUIET: Duration = Duration::from_secs(1);
 const BUSY_EVERY: Duration = Duration::from_secs(10);
-/// How often it trims while its streams are over their budget.
+/// The trim interval while the shard's streams exceed their memory budget.
 const OVERLOADED_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct Trimming {
-    /// Since when the shard has worked without a trim.
+    /// When the shard first went to sleep after its last trim, which marks the start of untrimmed
+    /// work.
     works_since: Option<Now>,
-    /// The last sleep was cut short for a trim.
+    /// Whether the last sleep timed out so that the shard can trim.
     is_due: bool,
-    /// When the shard next looks at that budget.
+    /// When the shard next checks the streams' memory budget.
     look_at: Now,
 }
 
 impl Trimming {
-    /// A turn has ended. Returns whether the shard must [`trim`]. The allocator keeps freed memory
-    /// for a while, and a server that is over its budget has none to spare.
+    /// Called at the end of a turn. Returns whether the shard must [`trim`]. The allocator keeps
+    /// freed memory for a while, and a server that is over its budget has none to spare.
     #[inline]
     pub(super) fn turn_ends(&mut self, now: Now, is_over_budget: impl FnOnce() -> bool) -> bool {
         if now < self.look_at {
@@ -35,7 +37,7 @@ impl Trimming {
         is_over_budget()
     }
 
-    /// The shard is about to sleep. Returns whether it must [`trim`] first.
+    /// Called before a sleep. Returns whether the shard must [`trim`] first.
     pub(super) fn falls_asleep(&mut self, now: Now, has_streams: bool) -> bool {
         let since = *self.works_since.get_or_insert(now);
         let is_due =
@@ -46,7 +48,7 @@ impl Trimming {
         is_due
     }
 
-    /// How long this sleep may be.
+    /// The maximum duration of this sleep.
     pub(super) fn sleep_max(&self) -> Option<Duration> {
         self.works_since.map(|_| QUIET)
     }
@@ -56,16 +58,16 @@ impl Trimming {
     }
 }
 
-/// A shard trims when its tables have grown by this part, and by so many entries. It does so at
-/// most that often, because subscriptions may come and go all the time.
+/// A shard trims when its tables have grown by `1 / GROWTH_PART` and by at least `GROWTH_MIN`
+/// entries. It does so at most every `GROWTH_EVERY`, because subscriptions may churn constantly.
 const GROWTH_PART: usize = 64;
 const GROWTH_MIN: usize = 512;
 const GROWTH_EVERY: Duration = Duration::from_millis(250);
 
-/// When to trim because of tables that have grown.
+/// Decides when to trim because tables have grown.
 #[derive(Debug, Default)]
 pub(super) struct Growth {
-    /// The fewest entries since the last trim.
+    /// The lowest entry count since the last trim.
     entries: usize,
     /// The earliest time for the next trim.
     next_at: Now,
@@ -73,7 +75,7 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    /// The shard is about to sleep. Returns whether it must [`trim`] first.
+    /// Called before a sleep. Returns whether the shard must [`trim`] first.
     pub(super) fn falls_asleep(&mut self, now: Now, entries: usize) -> bool {
         self.entries = self.entries.min(entries);
         self.has_grown = entries - self.entries >= GROWTH_MIN.max(self.entries / GROWTH_PART);
@@ -86,19 +88,20 @@ impl Growth {
         is_due
     }
 
-    /// When the shard must wake for a trim that it has put off.
+    /// When the shard must wake for a postponed trim.
     pub(super) fn deadline(&self) -> Option<Now> {
         self.has_grown.then_some(self.next_at)
     }
 }
 
-/// Gives back what this thread holds without a use, and what any thread has freed.
+/// Returns this thread's unused memory, and memory that any thread has freed, to the system.
 #[allow(unsafe_code, reason = "the allocator's crate has no safe call for it")]
 pub(super) fn trim() {
     #[cfg(not(system_allocator))]
     {
         use mimalloc as _;
-        // SAFETY: this is the declaration of mimalloc.h, and any thread may call it at any time.
+        // SAFETY: this matches the declaration in mimalloc.h, and any thread may call it at any
+        // time.
         unsafe extern "C" {
             safe fn mi_collect(force: bool);
         }

@@ -1,10 +1,11 @@
-//! Opens a listening Unix socket, and removes its file. *At start and at the end.*
+//! Opens a listening Unix socket, and removes its file afterwards. *At startup and shutdown.*
 //!
-//! - A socket file is replaced only if no server listens on it any more. A file that is no socket
-//!   is never touched.
-//! - No client can connect before the file has its owner and permissions: the socket listens only
-//!   then.
-//! - The end removes only the file that this process has made. A successor may have replaced it.
+//! - A socket file is replaced only if no server is listening on it. A file that is not a socket is
+//!   never touched.
+//! - The socket starts listening only after the file has its owner and permissions, so no client
+//!   can connect earlier.
+//! - Shutdown removes the file only if it is the one that this process created, because a successor
+//!   may have replaced it.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -24,7 +25,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::system_names::{GROUPS_FILE, number};
 
-/// Connections that may wait to be accepted. The kernel limits it to `somaxconn`.
+/// The listen backlog. The kernel caps it at `somaxconn`.
 const BACKLOG: i32 = 4096;
 
 /// Where to listen, and who may connect.
@@ -32,7 +33,7 @@ const BACKLOG: i32 = 4096;
 pub struct UnixAddress<'a> {
     pub path: &'a Path,
     pub mode: u32,
-    /// A name or a number. `None`: the group of the process.
+    /// A group name or number. `None` means the process's group.
     pub group: Option<&'a str>,
 }
 
@@ -54,7 +55,7 @@ impl SocketFile {
     /// Removes the file, unless a successor has replaced it.
     pub fn remove(&self) {
         if identity(&self.path).is_ok_and(|found| found == self.identity) {
-            // At the end, there is nothing to do about an error.
+            // Nothing can be done about an error during shutdown.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -63,8 +64,8 @@ impl SocketFile {
 /// Binds to the path and listens.
 ///
 /// # Errors
-/// When another server listens there, when there is a file of another kind, or when the file, its
-/// owner or its permissions cannot be set.
+/// If another server is listening there, the path is not a socket, or the file cannot be created or
+/// given its owner or permissions.
 pub fn open(address: UnixAddress<'_>) -> io::Result<(OwnedFd, SocketFile)> {
     let group = address.group.map(group_number).transpose()?;
     let bound = SocketAddrUnix::new(address.path)?;
@@ -80,17 +81,18 @@ pub fn open(address: UnixAddress<'_>) -> io::Result<(OwnedFd, SocketFile)> {
         set_group(address.path, group)?;
     }
     listen(&socket, BACKLOG)?;
-    // Another server that starts at the same moment may have replaced the file before this one
-    // listened.
+    // Another server that started concurrently may have replaced the file before this one was
+    // listening.
     if identity(address.path)? != file.identity {
         return Err(Errno::ADDRINUSE.into());
     }
     Ok((socket, file))
 }
 
-/// Gives the file to a group.
+/// Sets the file's group.
 fn set_group(path: &Path, group: u32) -> io::Result<()> {
-    // A filter of system calls may end the process for a call that would change nothing.
+    // Skip a call that would change nothing, because a system call filter may kill the process for
+    // it.
     if fs::symlink_metadata(path)?.gid() == group {
         return Ok(());
     }
@@ -110,7 +112,7 @@ fn set_group(path: &Path, group: u32) -> io::Result<()> {
     })
 }
 
-/// Removes the file of a socket without a listener.
+/// Removes a stale socket file, on which no server is listening.
 fn make_room(path: &Path, address: &SocketAddrUnix) -> io::Result<()> {
     let metadata = match fs::symlink_metadata(path) {
         Ok(metadata) => metadata,
@@ -123,9 +125,9 @@ fn make_room(path: &Path, address: &SocketAddrUnix) -> io::Result<()> {
     }
     match connect(&socket()?, address) {
         Err(Errno::CONNREFUSED) => fs::remove_file(path),
-        // Its server has removed it meanwhile.
+        // Its server removed it in the meantime.
         Err(Errno::NOENT) => Ok(()),
-        // A full queue means that a server listens, too.
+        // A full backlog also means that a server is listening.
         Ok(()) | Err(Errno::AGAIN) => Err(Errno::ADDRINUSE.into()),
         Err(error) => Err(error.into()),
     }
@@ -206,7 +208,7 @@ mod tests {
         let (_socket, file) = open(place(&path)).unwrap();
         UnixStream::connect(&path).unwrap();
 
-        // Now a successor has the path, and keeps it.
+        // A successor now owns the path, and keeps it.
         fs::remove_file(&path).unwrap();
         let _successor = UnixListener::bind(&path).unwrap();
         drop(file);

@@ -1,13 +1,13 @@
-//! The loads of all shards, which each of them writes and all of them read. *Fifty times a second
-//! on a busy shard, and once per connection.*
+//! The load of every shard, written by that shard and read by all. *Fifty times per second on a
+//! busy shard, and once per connection.*
 //!
-//! A load is the part of its time in which a shard works, in thousandths. Work that is on its way
-//! to a shard counts before that shard has measured it. Otherwise all shards would choose the same
+//! A load is the fraction of time that a shard is busy, in thousandths. Work that is migrating to a
+//! shard counts before that shard has measured it. Otherwise all shards would choose the same
 //! target at once.
 //!
-//! With more shards than cores, a shard has only its share of a core. Loads are then measured on a
-//! clock that is slower by that factor ([`Loads::time`]). So eight shards on two cores divide their
-//! work as on eight cores with a quarter of the speed.
+//! With more shards than cores, each shard gets only a share of a core. Loads are then measured on
+//! a clock that is slower by that factor ([`Loads::time`]). So eight shards on two cores divide
+//! their work as they would on eight cores of a quarter of the speed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,23 +15,23 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 
-/// A shard whose load is older than this sleeps.
+/// How long a published load is valid. A shard with an older one is asleep.
 pub(super) const FRESH: Duration = Duration::from_millis(100);
-/// The same for the work of its streams.
+/// How long a published stream load is valid.
 pub(super) const STREAMS_FRESH: Duration = Duration::from_millis(300);
 
 /// The loads of all shards. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Loads {
     pub(super) shards: Board,
-    /// The work of their streams.
+    /// The load caused by each shard's streams.
     pub(super) streams: Board,
-    /// Cores and shards, if the cores are fewer.
+    /// The numbers of cores and shards, if there are fewer cores than shards.
     core_share: Option<(u32, u32)>,
 }
 
 impl Loads {
-    /// For so many shards, which can use so many cores at once.
+    /// Creates the loads for `shards` shards that can use `cores` cores at once.
     pub fn new(shards: u8, cores: usize) -> Loads {
         let cores = u8::try_from(cores).ok().filter(|cores| *cores < shards);
         Loads {
@@ -46,7 +46,7 @@ impl Loads {
         self.core_share.is_some()
     }
 
-    /// The time on the clock of the loads. The boards and all windows use that clock.
+    /// Converts `now` to the load clock, which the boards and all windows use.
     #[inline]
     pub(super) fn time(&self, now: Now) -> Now {
         match self.core_share {
@@ -56,11 +56,11 @@ impl Loads {
     }
 }
 
-/// A figure of each shard.
+/// One load value per shard.
 #[derive(Clone, Debug)]
 pub(super) struct Board {
     entries: Arc<[Entry]>,
-    /// How long a measured figure counts.
+    /// How long a measured value is valid.
     fresh: Duration,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Board {
 struct Entry {
     /// Only the shard itself writes it.
     measured: Expiring,
-    /// The shards that give it work add to it.
+    /// Increased by the shards that migrate work to this one.
     expected: Expiring,
 }
 
@@ -83,13 +83,14 @@ impl Board {
         measured.set(figure, now.after(self.fresh));
     }
 
-    /// Adds work that moves to a shard. That shard's own figure has it after `delay`.
+    /// Adds load that is migrating to a shard. It expires after `delay`, when that shard's own
+    /// measurement includes it.
     pub(super) fn expect(&self, shard: ShardId, figure: u64, now: Now, delay: Duration) {
         let expected = &self.entries[shard.index()].expected;
         expected.add(figure, now, now.after(delay));
     }
 
-    /// The figures of all shards, in their order.
+    /// The values of all shards, in order of ID.
     pub(super) fn read(&self, now: Now) -> impl Iterator<Item = (ShardId, u64)> + Clone {
         let figure = move |entry: &Entry| entry.measured.at(now) + entry.expected.at(now);
         let shards = (0..=u8::MAX).map(ShardId);
@@ -97,7 +98,7 @@ impl Board {
     }
 }
 
-/// A figure in the lowest 16 bits, and above them the millisecond from which it is 0.
+/// A value in the low 16 bits, and above them the time in milliseconds at which it expires to 0.
 #[derive(Debug, Default)]
 struct Expiring(AtomicU64);
 
@@ -111,7 +112,7 @@ impl Expiring {
             let until = millis(until).max(word >> 16);
             Some(pack(unpack(word, now) + figure, until))
         };
-        // `sum` never declines.
+        // `sum` never returns `None`.
         let _ = (self.0).fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum);
     }
 
@@ -136,7 +137,7 @@ fn millis(time: Now) -> u64 {
     time.nanos() / 1_000_000
 }
 
-/// The load of a shard that works for `work` in `window`.
+/// The load of a shard that is busy for `work` out of `window`.
 pub(super) fn load_of(work: Duration, window: Duration) -> u64 {
     u64::try_from(1000 * work.as_micros() / window.as_micros()).unwrap_or(u64::MAX)
 }

@@ -1,27 +1,29 @@
-//! Which shard serves a connection, with `placement: pack`. *Once per receive and per send, and
-//! fifty times a second on a busy shard.*
+//! Decides which shard serves a connection, with `placement: pack`. *Once per receive and per send,
+//! and fifty times per second on a busy shard.*
 //!
-//! Connections on one shard talk without waking another core, which costs more than most messages.
-//! So the broker uses as few shards as it needs:
+//! Connections on the same shard communicate without waking another core, which costs more than
+//! most messages do. So the broker uses as few shards as it can:
 //!
-//! - A new connection goes to the first shard that has room.
-//! - A shard without room gives connections to those with the most room, if the machine has a core
-//!   to spare, or if it cannot keep up.
-//! - A shard gives all that are active to an earlier shard, if that can take them easily.
+//! - A new connection goes to the first shard with spare capacity.
+//! - A full shard moves connections to the least loaded shards, if the machine has a spare core or
+//!   the shard cannot keep up.
+//! - A shard moves all its active connections to an earlier shard, if that one can easily absorb
+//!   them.
 //! - A shard whose clients mostly use its own streams keeps them for longer.
-//! - A publisher takes its subscriber along, unless that also talks with connections that stay.
+//! - A publisher takes its subscriber along, unless that also communicates with connections that
+//!   stay.
 //!
-//! Each shard measures how busy it is, and decides about its own connections. It helps soon, and
-//! waits a second before it gives all away. The gap between "easily" and "without room" is wide. So
-//! no connection goes back and forth.
+//! Each shard measures its own load and decides about its own connections. It sheds load quickly,
+//! but waits a second before merging into another shard. The wide gap between the thresholds for
+//! merging and for being full prevents connections from oscillating.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
 //! | `loads` | the loads of all shards, and their clock |
 //! | `newcomers` | the shard for a new connection |
 //! | `traffic` | the work that each connection causes |
 //! | `plan` | which connections move, and where to |
-//! | `spare_core` | whether the machine has a core for a further shard |
+//! | `spare_core` | whether the machine has a core for another shard |
 //! | `streams` | which streams move |
 
 mod loads;
@@ -48,43 +50,44 @@ use trunkline_os::clock;
 use trunkline_os::machine::idle_times::IdleTimes;
 use trunkline_shards::shard::Shard;
 
-/// How long a shard measures its load.
+/// The length of a load measurement window.
 const WINDOW: Duration = Duration::from_millis(20);
-/// How long a shard does not decide after connections have come or gone: first it measures how busy
-/// it is now.
+/// How long a shard makes no decision after connections have moved, so that it first measures its
+/// new load.
 const SETTLING: Duration = Duration::from_millis(50);
-/// In so many windows in a row, a shard has no room and another one has less to do, before it gives
-/// connections away.
+/// The number of consecutive windows in which a shard must be full, and another less busy, before
+/// it sheds connections.
 const FULL_WINDOWS: u32 = 2;
-/// In so many windows in a row, a shard cannot keep up before it gives connections away although
-/// no core is free. A burst is over sooner.
+/// The number of consecutive saturated windows after which a shard sheds connections even without a
+/// spare core. A burst is shorter than that.
 const SATURATED_WINDOWS: u32 = 15;
-/// In so many windows in a row, another shard can take all before this one gives all away.
+/// The number of consecutive windows in which another shard must be able to absorb all of this
+/// one's load before they merge.
 const EASY_WINDOWS: u32 = 50;
-/// With a higher load, a shard has no room.
+/// The load at which a shard is full.
 const FULL: u64 = 600;
 /// Load limit of a shard whose clients mostly use its own streams. Moving a client away saves only
 /// its socket work, and each request then crosses two lanes and wakes another core twice.
 const FULL_WITH_STREAMS: u64 = 900;
-/// With a higher load, a shard cannot keep up.
+/// The load at which a shard cannot keep up.
 const SATURATED: u64 = 970;
-/// Two shards that have less together become one.
+/// Two shards merge if their combined load is below this.
 const EASY: u64 = 400;
-/// A move must take so much from the busier shard.
+/// Minimum load that a move must take off the busier shard.
 const GAIN_MIN: u64 = 100;
 
-/// The questions that a decision has about the connections of its shard.
+/// The queries that a balancing decision makes about its shard's connections.
 pub(super) trait Connections {
     /// The connection that was the only recipient of this one's last message.
     fn recipient_of(&self, id: ConnectionId) -> Option<ConnectionId>;
 
-    /// How many subscriptions would go along. `None` if the connection cannot move now.
+    /// The number of subscriptions that would move with a connection. `None` if it cannot move now.
     fn subscriptions_to_move(&self, id: ConnectionId, to: ShardId) -> Option<usize>;
 
     fn message_counts(&self) -> MessageCounts;
 }
 
-/// Counts of a shard since its start.
+/// A shard's cumulative message counts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct MessageCounts {
     published: u64,
@@ -108,29 +111,28 @@ impl Connections for Shard {
     }
 }
 
-/// The measurements by which one shard decides to move connections. Its times are on the clock of
-/// the loads.
+/// One shard's load measurements and balancing state. All times are on the load clock.
 #[derive(Debug)]
 pub(super) struct Balance {
     shard: ShardId,
     loads: Loads,
     /// When the current window began.
     began: Now,
-    /// Time without work since then.
+    /// Idle time in the current window.
     idle: Duration,
-    /// Since when the shard has no work.
+    /// When the shard became idle, if it is.
     idle_since: Option<Now>,
-    /// Reads the processor time of this thread.
+    /// Reads this thread's CPU time.
     processor_time: fn() -> Duration,
-    /// If shards share cores: that time when the window began.
+    /// If shards share cores, the thread's CPU time at the start of the window.
     used: Duration,
     decides_from: Now,
-    /// Windows in a row without room, in which another shard had less to do.
+    /// Consecutive windows in which the shard was full and another was less busy.
     full: u32,
-    /// Windows in a row in which it could not keep up.
+    /// Consecutive windows in which the shard could not keep up.
     saturated: u32,
     spare_core: SpareCore,
-    /// Windows in a row in which another shard could have taken all.
+    /// Consecutive windows in which another shard could have absorbed all its load.
     easy: u32,
     traffic: Traffic,
     /// The counts when the current window began.
@@ -159,19 +161,19 @@ impl Balance {
         }
     }
 
-    /// So many bytes have come on this connection.
+    /// Records bytes received on a connection.
     #[inline]
     pub(super) fn heard(&mut self, id: ConnectionId, bytes: usize) {
         self.traffic.add_received(id, bytes);
     }
 
-    /// So many bytes are sent on this connection.
+    /// Records bytes sent on a connection.
     #[inline]
     pub(super) fn sends(&mut self, id: ConnectionId, bytes: usize) {
         self.traffic.add_sent(id, bytes);
     }
 
-    /// The shard has no more work.
+    /// Records that the shard has become idle.
     #[inline]
     pub(super) fn rests(&mut self, now: Now) {
         self.idle_since = Some(self.loads.time(now));
@@ -183,12 +185,13 @@ impl Balance {
         self.idle += self.loads.time(until).since(self.loads.time(from));
     }
 
-    /// Connections have come.
+    /// Postpones decisions after connections have arrived.
     pub(super) fn settles(&mut self, now: Now) {
         self.decides_from = self.loads.time(now).after(SETTLING);
     }
 
-    /// A turn begins. Gives the connections that should move now, and where to.
+    /// Called at the start of a turn. Returns the connections that should move now, with their
+    /// targets.
     #[inline]
     pub(super) fn turn_begins(
         &mut self,
@@ -230,7 +233,8 @@ impl Balance {
         let window = now.since(std::mem::replace(&mut self.began, now));
         let mut work = window.saturating_sub(std::mem::take(&mut self.idle));
         if self.loads.are_cores_shared() {
-            // The time between rests would include the waits for other shards.
+            // Use CPU time, because the time between idle periods would include waiting for other
+            // shards' threads.
             let used = (self.processor_time)();
             work = used.saturating_sub(std::mem::replace(&mut self.used, used));
         }
@@ -267,7 +271,7 @@ impl Balance {
         self.easy = count(self.easy, successor.is_some());
         if let Some(to) = successor.filter(|_| self.easy >= EASY_WINDOWS) {
             let plan = Plan::merge(to, self.traffic.divide(load, connections), connections);
-            // Later shards can take the room at once.
+            // Publish the reduced load now, so that later shards can use the capacity at once.
             let given: u64 = plan.given().map(|(_, given)| given).sum();
             (self.loads.shards).write(self.shard, load.saturating_sub(given), now);
             return (!plan.moves.is_empty()).then_some(plan);
@@ -280,7 +284,7 @@ impl Balance {
             if self.saturated < SATURATED_WINDOWS {
                 return None;
             }
-            // Without a free core, it does not pay to part subscribers from their publisher.
+            // Without a spare core, separating subscribers from their publisher does not pay off.
             self.traffic.forget_sends();
         }
         let parts = self.traffic.divide(load, connections);
@@ -288,7 +292,7 @@ impl Balance {
     }
 }
 
-/// The shard that can take everything from this one easily.
+/// The first earlier shard that can easily absorb this one's load.
 fn successor(shard: ShardId, loads: &[(ShardId, u64)]) -> Option<ShardId> {
     let (_, here) = loads[shard.index()];
     let earlier = &loads[..shard.index()];

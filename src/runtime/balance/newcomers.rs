@@ -1,7 +1,8 @@
-//! Which shard gets a new connection, with `placement: pack`. *Once per connection, on shard 0.*
+//! Chooses the shard for a new connection, with `placement: pack`. *Once per connection, on shard
+//! 0.*
 //!
-//! Thousands of clients can connect within the window in which a shard measures its load. So the
-//! estimated work of the logins that a shard has been given counts as load, too.
+//! Thousands of clients can connect within one load measurement window. So the estimated work of
+//! the logins assigned to a shard also counts as load.
 
 use super::loads::load_of;
 use super::{FULL, Loads, WINDOW};
@@ -13,13 +14,14 @@ use trunkline_base::ids::ShardId;
 /// estimate that is too low.
 const LOGIN: Duration = Duration::from_micros(50);
 const TLS_LOGIN: Duration = Duration::from_micros(500);
-/// Limits how long an estimate that is too high matters after a storm.
+/// Caps the estimated backlog, which limits how long an overestimate matters after a connection
+/// storm.
 const BACKLOG_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Newcomers {
     loads: Loads,
-    /// For each shard, when it will be done with the logins that it has been given.
+    /// For each shard, when it is expected to finish its assigned logins.
     done_at: Vec<Now>,
 }
 
@@ -29,7 +31,7 @@ impl Newcomers {
         Newcomers { loads, done_at }
     }
 
-    /// Chooses the first shard with room, or the least busy one.
+    /// Chooses the first shard that is not full, or else the least busy one.
     pub(crate) fn place(&mut self, has_tls: bool, now: Now) -> ShardId {
         let now = self.loads.time(now);
         let backlog = |shard: ShardId| self.done_at[shard.index()].since(now);
@@ -55,7 +57,8 @@ mod tests {
     use super::super::loads::FRESH;
     use super::*;
 
-    /// How many of so many clients, which come at this interval, each of eight shards gets.
+    /// The number of clients that each of eight shards gets when `clients` connect at this
+    /// interval.
     fn counts(newcomers: &mut Newcomers, clients: u32, interval: Duration) -> [u32; 8] {
         let mut counts = [0; 8];
         for client in 0..clients {

@@ -8,9 +8,9 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 
-/// Connections that a shard gives away at once, without their recipients.
+/// Maximum number of connections that a shard moves at once, not counting their recipients.
 const MOVES_MAX: usize = 128;
-/// After so many connections that cannot move, a shard tries no further ones.
+/// A shard stops trying after this many connections that cannot move.
 const REFUSALS_MAX: usize = 32;
 
 #[derive(Debug)]
@@ -23,13 +23,13 @@ pub(super) struct Plan {
 struct Target {
     shard: ShardId,
     load: u64,
-    /// The load of the connections that it gets.
+    /// The load of the connections assigned to this target.
     given: u64,
 }
 
 impl Plan {
-    /// For a shard that has no room. It uses as few other shards as leave room on all of them.
-    /// `parts` are its connections with their loads, the busiest first.
+    /// Plans to relieve a full shard, using as few other shards as possible without filling any.
+    /// `parts` are its connections with their loads, busiest first.
     pub(super) fn relief(
         shard: ShardId,
         loads: &[(ShardId, u64)],
@@ -39,8 +39,8 @@ impl Plan {
         let (_, here) = loads[shard.index()];
         let mut others = loads.to_vec();
         others.remove(shard.index());
-        // Shards with very little load are filled in their order. If each got a little, they would
-        // soon merge again.
+        // Fill nearly idle shards in order of ID. If each got a little, they would soon merge
+        // again.
         others.sort_cold_by_key(|(other, load)| ((*load).max(EASY / 2), *other));
         let mut targets = Vec::new();
         let mut sum = here;
@@ -55,7 +55,7 @@ impl Plan {
         Plan::distribute(targets, parts, connections, pays)
     }
 
-    /// For a shard that gives all to another one.
+    /// Plans to move all of a shard's connections to `to`.
     pub(super) fn merge(
         to: ShardId,
         parts: Vec<(ConnectionId, u64)>,
@@ -70,8 +70,8 @@ impl Plan {
         targets.map(|target| (target.shard, target.given / 1000))
     }
 
-    /// Gives each connection to the least busy target. `pays` decides from the load which that
-    /// target has with the connection, and from the load which has left before.
+    /// Assigns each connection to the least busy target. `pays` decides whether a move is
+    /// worthwhile, given the target's resulting load and the load already moved.
     fn distribute(
         mut targets: Vec<Target>,
         parts: Vec<(ConnectionId, u64)>,

@@ -1,15 +1,15 @@
-//! Whether the machine has a core for a further shard.
+//! Detects whether the machine has a spare core for another shard.
 //!
-//! If other programs fill the other cores, a further shard must take turns with them. Its clients
-//! then wait for milliseconds, and each message costs more, because it crosses a lane.
+//! If other programs occupy the other cores, another shard must share time with them. Its clients
+//! then wait for milliseconds, and each message costs more because it crosses a lane.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_os::machine::idle_times::IdleTimes;
 
-/// How long the cores are watched: six of the kernel's steps.
+/// Minimum sampling interval: six ticks of the kernel's idle time counters.
 const WATCHED: Duration = Duration::from_millis(60);
-/// An older reading says little about the present.
+/// Maximum sampling interval. An older sample says little about the present.
 const WATCHED_MAX: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
@@ -23,8 +23,8 @@ impl SpareCore {
         SpareCore { read, last: None }
     }
 
-    /// Whether a core was idle for half of the time since an earlier call, or the kernel does not
-    /// tell. The answer is no while the cores are being watched.
+    /// Whether some core was idle for at least half of the time since the previous sample, or the
+    /// kernel reports no idle times. Returns `false` while a sample is in progress.
     pub(super) fn is_there(&mut self, now: Now) -> bool {
         if (self.last.as_ref()).is_some_and(|(at, _)| now.since(*at) < WATCHED) {
             return false;

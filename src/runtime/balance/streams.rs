@@ -1,11 +1,13 @@
-//! Which shard runs a stream, with `placement: pack`. *Ten times a second on a busy shard.*
+//! Decides which shard runs a stream, with `placement: pack`. *Ten times per second on a busy
+//! shard.*
 //!
-//! Streams follow the rules of connections, more slowly:
-//! - A busy shard gives streams to the shard with the least work of streams, if that makes the two
-//!   more even. Connections then even out the rest.
-//! - A shard gives its active streams to an earlier shard, if that can take all its load easily.
+//! Streams follow the same rules as connections, but more slowly:
+//! - A busy shard moves streams to the shard with the least stream work, if that evens out the two.
+//!   Connections then even out the rest.
+//! - A shard moves its active streams to an earlier shard, if that one can easily absorb all its
+//!   load.
 //!
-//! The work of a stream is counted in steps, and only compared with that of other streams.
+//! A stream's work is counted in budget steps, and is only compared with that of other streams.
 
 use super::loads::{STREAMS_FRESH, load_of};
 use super::{FULL, GAIN_MIN, Loads, successor};
@@ -15,39 +17,38 @@ use trunkline_base::clock::Now;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ShardId;
 
-/// How long a shard measures its streams.
+/// The length of a measurement window for streams.
 const WINDOW: Duration = Duration::from_millis(100);
-/// After this time, a stream has moved and its new shard has measured it.
+/// The time after which a stream has moved and its new shard has measured it.
 const MEASURED_AFTER: Duration = Duration::from_millis(200);
-/// With this load, a shard looks for one that could take some of its streams.
+/// The load at which a shard looks for another to take some of its streams.
 const BUSY: u64 = 500;
-/// In so many windows in a row, a shard is busy before it gives streams away.
+/// The number of consecutive busy windows after which a shard sheds streams.
 const BUSY_WINDOWS: u32 = 2;
-/// For so long, another shard can take all before this one gives all away.
+/// How long another shard must be able to absorb all of this one's load before they merge.
 const EASY_TIME: Duration = Duration::from_secs(1);
-/// Before that, its streams work in so many windows, which need not follow each other.
+/// Minimum number of windows with stream work before a merge. They need not be consecutive.
 const ACTIVE_WINDOWS: u32 = 10;
-/// A move must take this part of its streams' work from the busier shard.
+/// A move must take at least `1 / GAIN_PART` of the stream work off the busier shard.
 const GAIN_PART: u64 = 5;
-/// Streams that a shard gives away at once.
+/// Maximum number of streams that a shard moves at once.
 const MOVES_MAX: usize = 16;
 
-/// The measurements by which one shard decides to move streams. Its times are on the clock of the
-/// loads.
+/// One shard's measurements for deciding which streams to move. All times are on the load clock.
 #[derive(Debug)]
 pub(crate) struct StreamBalance {
     shard: ShardId,
     loads: Loads,
-    /// When the current window began, and the time with work since then.
+    /// The start of the current window. `worked` is the busy time since then.
     began: Now,
     worked: Duration,
     is_due: bool,
-    /// Windows in a row in which the shard was busy.
+    /// Consecutive windows in which the shard was busy.
     busy: u32,
-    /// The time since another shard could last not have taken all. A sleep counts as
-    /// [`STREAMS_FRESH`].
+    /// How long another shard has been able to absorb all of this one's load. A sleep counts as at
+    /// most [`STREAMS_FRESH`].
     easy: Duration,
-    /// Windows with work of streams, since the shard was last busy for [`BUSY_WINDOWS`].
+    /// Windows with stream work since the shard was last busy for [`BUSY_WINDOWS`].
     active: u32,
 }
 
@@ -65,7 +66,7 @@ impl StreamBalance {
         }
     }
 
-    /// The shard has worked for so long since the last call.
+    /// Adds the shard's busy time since the last call.
     pub(super) fn add_work(&mut self, time: Duration, now: Now) {
         self.worked += time;
         self.is_due = now.since(self.began) >= WINDOW;
@@ -77,8 +78,8 @@ impl StreamBalance {
         self.is_due
     }
 
-    /// Ends a window. `streams` have worked in it, for so many steps each.
-    /// Returns those that should move now, and where to.
+    /// Ends a window. `streams` lists the active streams with their steps. Returns those that
+    /// should move now, with their targets.
     pub(crate) fn decide<S>(&mut self, now: Now, mut streams: Vec<(S, u64)>) -> Vec<(S, ShardId)> {
         let now = self.loads.time(now);
         let window = now.since(self.began);
@@ -87,7 +88,7 @@ impl StreamBalance {
         self.began = now;
         self.is_due = false;
         let steps: u64 = streams.iter().map(|(_, steps)| steps).sum();
-        // In steps for 100 µs, so that a full core has about 15,000.
+        // In steps per 100 µs, so that a fully used core has about 15,000.
         self.loads
             .streams
             .write(self.shard, steps * 100 / micros, now);
@@ -133,7 +134,8 @@ impl StreamBalance {
             }
         }
         if !moves.is_empty() {
-            // The next window has these streams in part.
+            // Restart the count, because the next window still includes some of these streams'
+            // work.
             self.busy = 0;
             let rate = (steps - here) * 100 / micros;
             self.loads.streams.expect(to, rate, now, MEASURED_AFTER);
@@ -146,8 +148,8 @@ impl StreamBalance {
 mod tests {
     use super::*;
 
-    /// Streams that cause these loads, beginning on these shards. Runs them for ten seconds, and
-    /// gives the load of each shard at the end and the number of moves.
+    /// Simulates streams with these initial shards and loads for ten seconds. Returns each shard's
+    /// final load, and the number of moves.
     fn run(shards: u8, streams: &[(u8, u64)]) -> (Vec<u64>, usize) {
         let loads = Loads::new(shards, shards.into());
         let mut balances: Vec<_> = (0..shards)

@@ -9,9 +9,9 @@ use trunkline_os::machine::cores::Core;
 const WINDOWS: u32 = 500;
 
 thread_local! {
-    /// How long the other core has been idle, in steps of 10 ms.
+    /// The other core's idle time, in ticks of 10 ms.
     static IDLE_TICKS: Cell<u64> = const { Cell::new(0) };
-    /// The processor time of the shard that decides.
+    /// The CPU time of the deciding shard.
     static USED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
@@ -70,7 +70,7 @@ struct Model {
     /// The load that other programs put on all other cores.
     others: u64,
     clients: Vec<Client>,
-    /// A client is active in one of so many windows.
+    /// Each client is active in one of every `period` windows.
     period: usize,
     /// The clients publish to a stream on their first shard.
     has_stream: bool,
@@ -116,7 +116,7 @@ impl Model {
         }
     }
 
-    /// Runs [`WINDOWS`] windows, and gives the load of each shard at the end.
+    /// Runs [`WINDOWS`] windows, and returns each shard's final load.
     fn run(&mut self) -> Vec<u64> {
         let loads = Loads::new(self.shards, self.cores.into());
         let balance = |shard| Balance {
@@ -169,7 +169,7 @@ impl Model {
         loads.iter().map(|load| (load / 1000).min(1000)).collect()
     }
 
-    /// Runs, and checks that the moves end, and that no shard has more than `load_max` then.
+    /// Runs the model, and checks that the moves stop and that no shard ends above `load_max`.
     fn assert_settles(&mut self, load_max: u64) {
         let loads = self.run();
         assert!(loads.iter().all(|load| *load <= load_max), "{loads:?}");
@@ -177,8 +177,7 @@ impl Model {
     }
 }
 
-/// Publishers that cause these loads. Gives the load of each shard at the end and the number of
-/// moves.
+/// Simulates publishers with these loads. Returns each shard's final load, and the number of moves.
 fn run(shards: u8, loads: &[u64]) -> (Vec<u64>, usize) {
     run_beside(0, shards, loads)
 }

@@ -1,9 +1,8 @@
-//! How much of a shard's work each connection has caused in the current window. *Hot path: once
-//! per receive and per send.*
+//! Estimates each connection's share of a shard's work in the current window. *Hot path: once per
+//! receive and per send.*
 //!
-//! A receive or a send weighs 1, and 1 more for each [`WEIGHT_BYTES`]. Sends count, because a
-//! subscriber causes work although it sends next to nothing. Weights are only compared with each
-//! other.
+//! A receive or send weighs 1, plus 1 per [`WEIGHT_BYTES`]. Sends count because a subscriber causes
+//! work even though it publishes almost nothing. Weights are only compared with each other.
 
 use super::Connections;
 use std::cmp::Reverse;
@@ -11,15 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{ConnectionId, ShardId};
 
-/// So many bytes cost about as much as a system call.
+/// The number of bytes that cost about as much as a system call.
 pub(super) const WEIGHT_BYTES: usize = 2048;
-/// The busiest connections, among which a shard chooses those that move.
+/// The number of busiest connections from which a shard chooses those to move.
 const CANDIDATES_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     by_slot: Vec<Weights>,
-    /// The connections that have a weight.
+    /// The connections with a nonzero weight.
     active: Vec<ConnectionId>,
 }
 
@@ -42,28 +41,29 @@ impl Traffic {
         weights.sent = weights.sent.saturating_add(weight_of(bytes));
     }
 
-    /// Begins the next window.
+    /// Starts the next window.
     pub(super) fn clear(&mut self) {
         for id in self.active.drain(..) {
             self.by_slot[id.slot.index()] = Weights::default();
         }
     }
 
-    /// Whether there is more than a single connection, or a single publisher with its subscriber.
+    /// Whether there is more to split than a single connection, or a single publisher with its
+    /// subscriber.
     pub(super) fn is_divisible(&self) -> bool {
         self.active.len() > 2 || self.senders().count() == 2
     }
 
-    /// Leaves out the sends, so that a connection that only gets messages has no weight.
+    /// Discards the send weights, so that a connection that only receives messages has no weight.
     pub(super) fn forget_sends(&mut self) {
         for id in &self.active {
             self.by_slot[id.slot.index()].sent = 0;
         }
     }
 
-    /// The busiest connections, the busiest first, and the part of `load` that each causes, in
-    /// millionths. The only recipient of a publisher counts as part of that publisher, if it has
-    /// sent nothing itself. This changes the weights, so the window must be over.
+    /// Returns the busiest connections, busiest first, with each one's part of `load` in
+    /// millionths. A publisher's only recipient counts as part of that publisher, unless it has
+    /// published itself. This modifies the weights, so the window must be over.
     pub(super) fn divide(
         &mut self,
         load: u64,
@@ -98,8 +98,8 @@ impl Traffic {
         parts
     }
 
-    /// Adds to `moves` the connections that get the messages of the moving ones, and talk with no
-    /// connection that stays. Otherwise each of these messages would cross a lane.
+    /// Adds to `moves` the recipients of the moving connections, unless they also communicate with
+    /// a connection that stays. Otherwise each of their messages would cross a lane.
     pub(super) fn add_recipients(
         &self,
         moves: &mut Vec<(ConnectionId, ShardId)>,
@@ -126,7 +126,7 @@ impl Traffic {
         moves.extend(following.into_values());
     }
 
-    /// The connections on which bytes have come.
+    /// The connections from which bytes were received.
     fn senders(&self) -> impl Iterator<Item = ConnectionId> {
         let active = self.active.iter().copied();
         active.filter(|id| self.by_slot[id.slot.index()].received > 0)

@@ -1,17 +1,18 @@
-//! The pool of receive buffers. One is taken when bytes come, so an idle connection has none. With
-//! io_uring the kernel takes it (a provided-buffer ring), and with epoll the driver does.
+//! The pool of receive buffers. A buffer is taken only when bytes arrive, so an idle connection
+//! holds none. With io_uring the kernel picks it from a provided-buffer ring. With epoll, the
+//! driver does.
 //!
 //! Invariants
-//! - A buffer is free, or belongs to exactly one [`Lent`] and what has been made of it with
-//!   [`Buffers::share`]. It is free again when all of them are gone.
-//! - The memory lives as long as the kernel may write to it. Once a receive has named it, this
-//!   means until the process ends: the kernel ends a ring on a thread of its own, some time after
-//!   the descriptor is closed. A shard keeps its ring until then anyway.
+//! - A buffer is either free, or owned by exactly one [`Lent`] plus any `Bytes` created from it
+//!   with [`Buffers::share`]. It becomes free when all of them are gone.
+//! - The memory lives for as long as the kernel may write to it. Once any receive has referenced
+//!   it, that means until the process exits, because the kernel tears down a ring asynchronously,
+//!   some time after its descriptor is closed. A shard keeps its ring until then anyway.
 //!
-//! Why `unsafe`: the kernel reads the descriptor ring and writes the buffers, and the compiler does
-//! not know it. Neither `io-uring` nor the standard library has a safe interface for this. What it
-//! buys: one system call can bring bytes of any number of connections, and 10,000 idle connections
-//! have no receive memory.
+//! Why `unsafe`: the kernel reads the descriptor ring and writes the buffers without the compiler's
+//! knowledge, and neither `io-uring` nor the standard library has a safe interface for this. In
+//! return, one system call can receive from any number of connections, and 10,000 idle connections
+//! use no receive memory.
 #![allow(unsafe_code)]
 
 use bytes::Bytes;
@@ -24,13 +25,13 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 
-/// Buffers of one shard. It must be a power of two. Together they should fit into the L2 cache,
-/// because they are used in turn.
+/// The number of buffers per shard. Must be a power of two. Together they should fit into the L2
+/// cache, because they are used in rotation.
 pub(crate) const BUFFERS: u16 = 32;
-/// Bytes of one buffer. One receive brings at most so many.
+/// The size of a buffer, and so the most that one receive returns.
 pub(crate) const BUFFER_BYTES: u32 = 64 * 1024;
 
-/// The largest page of the machines that we run on: aarch64 kernels may have 64 KiB.
+/// The largest page size on supported machines: aarch64 kernels may use 64 KiB.
 const PAGE: usize = 64 * 1024;
 const GROUP: u16 = 0;
 
@@ -40,17 +41,19 @@ pub(crate) struct Buffers {
     descriptors: NonNull<BufRingEntry>,
     memory: NonNull<u8>,
     tail: u16,
-    /// Without a ring: the free buffers. The last one is the likeliest to be in the cache.
+    /// With epoll, the stack of free buffers. The top one is the most likely to be in the CPU
+    /// cache.
     unregistered: Option<Vec<u16>>,
-    /// A receive has named them. Its bytes may be shared, and outlive this value.
+    /// Whether a receive has referenced the buffers. Received bytes may then be shared, and outlive
+    /// this value.
     is_named: bool,
-    /// The shared bytes of each buffer whose [`Lent`] is still there.
+    /// For each buffer whose [`Lent`] still exists, its shared bytes, if any.
     shared: [Option<Bytes>; BUFFERS as usize],
     free: FreedBuffers,
 }
 
-/// One bit for each buffer that was shared and is free now. The last owner may be on another shard:
-/// a connection can take its outbox there.
+/// A bitmap of shared buffers that have become free. It is atomic because the last owner may be on
+/// another shard, if a connection migrated with its outbox.
 type FreedBuffers = Arc<AtomicU32>;
 
 const _: () = assert!(BUFFERS as u32 <= u32::BITS);
@@ -68,8 +71,8 @@ unsafe impl Send for SharedBuffer {}
 
 impl AsRef<[u8]> for SharedBuffer {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `Buffers::share` has taken both from a slice. The kernel does not write to it
-        // before this value is dropped.
+        // SAFETY: `Buffers::share` took the pointer and length from a slice. The kernel does not
+        // write to it until this value is dropped.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 }
@@ -80,17 +83,17 @@ impl Drop for SharedBuffer {
     }
 }
 
-/// A buffer with received bytes in it.
+/// A buffer that holds received bytes.
 #[derive(Debug)]
 pub(crate) struct Lent {
     id: u16,
-    /// Where the bytes begin that are still needed, and how many they are.
+    /// The offset of the unconsumed bytes. `len` is their length.
     start: usize,
     len: usize,
 }
 
 impl Lent {
-    /// Drops the first `count` bytes. Gives whether there are more.
+    /// Consumes the first `count` bytes. Returns whether any remain.
     pub(crate) fn skip(&mut self, count: usize) -> bool {
         assert!(count <= self.len, "no more is taken than there is");
         self.start += count;
@@ -100,17 +103,18 @@ impl Lent {
 }
 
 impl Buffers {
-    /// The group to name in a receive.
+    /// Returns the buffer group ID for a receive, and marks the buffers as referenced.
     #[inline]
     pub(crate) fn group(&mut self) -> u16 {
         self.is_named = true;
         GROUP
     }
 
-    /// Makes the buffers and registers them with `uring`.
+    /// Allocates the buffers and registers them with `uring`.
     ///
     /// # Errors
-    /// When the kernel refuses: it is older than 5.19, or the process may not lock memory.
+    /// If the kernel rejects them, because it is older than 5.19 or the process may not lock
+    /// memory.
     pub(crate) fn register(uring: &IoUring) -> io::Result<Buffers> {
         let mut buffers = Buffers::new(None);
         let address = buffers.descriptors.as_ptr() as u64;
@@ -127,7 +131,7 @@ impl Buffers {
         Ok(buffers)
     }
 
-    /// Makes buffers for [`Buffers::fill`].
+    /// Allocates buffers for use with [`Buffers::fill`].
     pub(super) fn unregistered() -> Buffers {
         Buffers::new(Some((0..BUFFERS).collect()))
     }
@@ -144,7 +148,7 @@ impl Buffers {
         }
     }
 
-    /// Lets `receive` write to a free buffer. `None` if it has written nothing.
+    /// Calls `receive` with a free buffer. Returns `None` if it wrote nothing.
     ///
     /// # Errors
     /// Those of `receive`, and `ENOBUFS` if no buffer is free.
@@ -165,7 +169,7 @@ impl Buffers {
         }
     }
 
-    /// The buffer that a completion names.
+    /// Takes ownership of the buffer that a completion refers to.
     pub(crate) fn lend(&self, id: u16, len: usize) -> Lent {
         assert!(
             id < BUFFERS && len <= BUFFER_BYTES as usize,
@@ -223,14 +227,14 @@ impl Buffers {
         shared
     }
 
-    /// The bytes are not needed any more, apart from those that are still shared.
+    /// Releases a buffer. If its bytes are shared, it is reused only after the last owner is gone.
     pub(crate) fn give_back(&mut self, lent: Lent) {
         if self.shared[usize::from(lent.id)].take().is_none() {
             self.offer(lent.id);
         }
     }
 
-    /// Frees shared buffers that have no owner any more.
+    /// Returns shared buffers that no longer have an owner to the pool.
     #[inline]
     pub(crate) fn take_back_shared(&mut self) {
         if self.free.load(Ordering::Relaxed) == 0 {
@@ -267,7 +271,8 @@ impl Buffers {
 }
 
 impl Buffers {
-    /// The kernel writes to the buffers and reads the descriptors only for a receive.
+    /// Whether the memory may be freed. The kernel only accesses the buffers and descriptors for a
+    /// receive.
     fn may_be_freed(&self) -> bool {
         !self.is_named
     }
@@ -299,7 +304,7 @@ fn pages(size: usize) -> Layout {
 }
 
 fn allocate(layout: Layout) -> NonNull<u8> {
-    // SAFETY: the layouts are not empty.
+    // SAFETY: the layouts have a nonzero size.
     let memory = unsafe { alloc_zeroed(layout) };
     NonNull::new(memory).unwrap_or_else(|| handle_alloc_error(layout))
 }

@@ -1,16 +1,16 @@
-//! The driver on epoll, for where io_uring cannot be used. *Hot path.*
+//! The epoll driver, for systems where io_uring is unavailable. *Hot path.*
 //!
-//! epoll says which sockets are ready. This driver then accepts and receives, and reports the
-//! results as the ring does. Connections are watched for edges, so arming and cancelling a receive
+//! epoll reports which sockets are ready. This driver then accepts and receives, and reports the
+//! results as the ring does. Connections are edge-triggered, so arming or cancelling a receive
 //! needs no system call. A request costs three: the wait, the receive and the send.
 //!
 //! Invariants
-//! - A socket that may have bytes is marked readable until a receive has shown that it has none.
-//! - A descriptor is known here only while it is open and on this shard ([`Epoll::release`],
+//! - A socket that may have bytes stays marked readable until a receive shows that it has none.
+//! - A descriptor is registered here only while it is open and on this shard ([`Epoll::release`],
 //!   [`Epoll::end_accept`]).
 //!
-//! Why `unsafe`: the sockets belong to the pump and the acceptor, and this driver uses their
-//! numbers later, as the kernel does for a ring.
+//! Why `unsafe`: the pump and the acceptor own the sockets, and this driver uses their raw
+//! descriptors later, as the kernel does for a ring.
 #![allow(unsafe_code)]
 
 use super::Event;
@@ -27,18 +27,19 @@ use std::time::Duration;
 use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::listener::ListenerId;
 
-/// Ready descriptors that one look finds.
+/// Maximum number of events per `epoll_wait`.
 const FOUND_MAX: usize = 1024;
-/// Connections of one listener that one turn accepts.
+/// Maximum number of connections accepted per listener and turn.
 const ACCEPTED_MAX: usize = 128;
-/// Buffers that one connection fills in a turn. More would leave the processor's cache unread.
+/// Maximum number of buffers that one connection fills per turn. With more, the data would be
+/// evicted from the CPU cache before it is read.
 const BUFFERS_A_TURN: usize = 4;
 /// `epoll_wait` counts in milliseconds. Shorter waits go through `ppoll`.
 const WAIT_MIN: Duration = Duration::from_millis(1);
-/// Any kernel can wait so long.
+/// Maximum timeout, chosen so that any kernel supports it.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
-/// The data of an event is the slot of a connection, or has one of these bits.
+/// An event's user data is either a connection's slot, or has the `BELL` or `LISTENER` bit set.
 const BELL: u64 = 1 << 63;
 const LISTENER: u64 = 1 << 62;
 
@@ -47,25 +48,25 @@ const RECEIVING: EventFlags = EventFlags::IN
     .union(EventFlags::RDHUP)
     .union(EventFlags::ET);
 const FAILED: EventFlags = EventFlags::HUP.union(EventFlags::ERR);
-/// After these, a receive that does not fill its buffer may have left something: the end of the
-/// stream, an error, or the bytes behind an urgent one.
+/// After these events, a short read does not prove that the socket is drained. The end of the
+/// stream, an error, or bytes after urgent data may remain.
 const UNUSUAL: EventFlags = FAILED.union(EventFlags::RDHUP).union(EventFlags::PRI);
 
-/// The epoll instance of a shard, and what it has said.
+/// A shard's epoll instance, and the readiness that it has reported.
 pub(super) struct Epoll {
     epoll: OwnedFd,
     found: Vec<epoll::Event>,
-    /// The kernel has been asked since the last turn.
+    /// Whether epoll has been polled since the last turn.
     has_looked: bool,
-    /// By slot.
+    /// Indexed by slot.
     connections: Vec<Option<Watched>>,
-    /// The connections that are readable and have a receive armed, in the order of their turns.
+    /// The readable connections with a receive armed, in round-robin order.
     ready: VecDeque<ConnectionId>,
-    /// Those with an accept armed.
+    /// The listeners with an accept armed.
     listeners: Vec<Listening>,
     /// Events for the next turn.
     done: Vec<Event>,
-    /// An error from a place that cannot return it. The next turn does.
+    /// A deferred error, which the next turn returns.
     failure: Option<Errno>,
 }
 
@@ -75,11 +76,11 @@ struct Watched {
     id: ConnectionId,
     socket: RawFd,
     is_receiving: bool,
-    /// The receive ends after one read of at most so many bytes.
+    /// If set, the receive ends after one read of at most this many bytes.
     once_bytes_max: Option<u16>,
     is_readable: bool,
     is_unusual: bool,
-    /// It is in [`Epoll::ready`].
+    /// Whether the connection is in [`Epoll::ready`].
     is_queued: bool,
     wants_room: bool,
 }
@@ -105,7 +106,7 @@ impl Epoll {
         })
     }
 
-    /// Whether there is something to reap, as far as the last look has shown.
+    /// Whether there is something to reap, as of the last poll.
     #[inline]
     pub(super) fn has_work(&self) -> bool {
         !self.ready.is_empty()
@@ -114,7 +115,7 @@ impl Epoll {
             || self.listeners.iter().any(|listener| listener.is_ready)
     }
 
-    /// Asks the kernel what is ready, and does not wait.
+    /// Polls for readiness without blocking.
     pub(super) fn look(&mut self) {
         self.wait(Some(&Timespec::default()));
     }
@@ -132,10 +133,10 @@ impl Epoll {
         }
     }
 
-    /// Sleeps, whatever comes. epoll cannot wait for a number of events.
+    /// Sleeps for `time`, regardless of new events. epoll cannot wait for a minimum number of them.
     pub(super) fn linger(&mut self, time: Duration) {
         if !self.has_work() {
-            // A signal only makes it shorter.
+            // A signal only shortens the sleep.
             let _ = rustix::thread::nanosleep(&timespec(time));
         }
     }
@@ -195,7 +196,7 @@ impl Epoll {
             return;
         };
         let socket = self.listeners.swap_remove(index).socket;
-        // It fails only for a listener that could not be added.
+        // This fails only for a listener that could not be added.
         let _ = epoll::delete(&self.epoll, borrowed(&socket));
         self.done.push(Event::Accepted {
             listener: id,
@@ -231,17 +232,18 @@ impl Epoll {
         }
     }
 
-    /// Forgets a socket that is about to be closed, or to leave the shard.
+    /// Deregisters a socket that is about to be closed or to leave the shard.
     pub(super) fn release(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
         let place = self.connections.get_mut(id.slot.index());
         if let Some(watched) = place.and_then(Option::take) {
             assert_eq!(watched.id, id, "a slot has one socket at a time");
-            // It fails only for a socket that epoll does not watch.
+            // This fails only for a socket that is not registered.
             let _ = epoll::delete(&self.epoll, socket);
         }
     }
 
-    /// Has epoll watch a socket, unless it does. If the kernel refuses, the connection is broken.
+    /// Registers a socket with epoll, unless it already is. If that fails, the connection is
+    /// reported as broken.
     fn watch(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
         let slot = id.slot.index();
         if self.connections.len() <= slot {
@@ -266,7 +268,7 @@ impl Epoll {
         });
     }
 
-    /// Waits for ready descriptors, and notes them.
+    /// Waits for ready descriptors, and records their readiness.
     fn wait(&mut self, timeout: Option<&Timespec>) {
         let mut found = std::mem::take(&mut self.found);
         match epoll::wait(&self.epoll, spare_capacity(&mut found), timeout) {
@@ -303,7 +305,8 @@ impl Epoll {
         }
     }
 
-    /// Accepts connections of a listener. If more wait, epoll reports it again.
+    /// Accepts a bounded number of connections from a listener. If more are pending, epoll reports
+    /// it again.
     fn accept_some(&mut self, index: usize) {
         self.listeners[index].is_ready = false;
         let Listening { id, socket, .. } = self.listeners[index];
@@ -363,8 +366,9 @@ impl Watched {
         Event::ReceiveEnded { id: self.id, error }
     }
 
-    /// epoll watches for room only while it is wanted: a Unix socket would report each read of its
-    /// peer. The change makes epoll look at the socket, so room that is there already is reported.
+    /// Enables or disables `EPOLLOUT`. It is only enabled while needed, because a Unix socket would
+    /// report every read by its peer. The modification makes epoll recheck the socket, so existing
+    /// space is reported too.
     fn want_room(&mut self, is_wanted: bool, epoll: &OwnedFd, done: &mut Vec<Event>) {
         self.wants_room = is_wanted;
         let mut flags = RECEIVING;
@@ -375,7 +379,7 @@ impl Watched {
     }
 }
 
-/// The connection, unless it is gone.
+/// Looks up a connection. Returns `None` if it is gone.
 fn watched(connections: &mut [Option<Watched>], id: ConnectionId) -> Option<&mut Watched> {
     let watched = connections.get_mut(id.slot.index())?.as_mut()?;
     (watched.id == id).then_some(watched)
@@ -386,7 +390,7 @@ fn data_of(id: ConnectionId) -> EventData {
 }
 
 fn borrowed(socket: &RawFd) -> BorrowedFd<'_> {
-    // SAFETY: a descriptor is known here only while it is open (see the invariants).
+    // SAFETY: a descriptor is registered here only while it is open (see the invariants).
     unsafe { BorrowedFd::borrow_raw(*socket) }
 }
 

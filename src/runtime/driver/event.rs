@@ -1,4 +1,4 @@
-//! What a driver reports. *Hot path.*
+//! The events that a driver reports. *Hot path.*
 
 use super::buffers::Lent;
 use rustix::io::Errno;
@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::listener::ListenerId;
 
-/// What the kernel has done.
+/// A completed I/O operation.
 #[derive(Debug)]
 pub(crate) enum Event {
     Accepted {
@@ -14,13 +14,13 @@ pub(crate) enum Event {
         result: Result<OwnedFd, Errno>,
         is_last: bool,
     },
-    /// Bytes have come. With `is_last`, the receive has ended and has to be armed again.
+    /// Bytes were received. With `is_last`, the receive has ended and must be rearmed.
     Received {
         id: ConnectionId,
         bytes: Lent,
         is_last: bool,
     },
-    /// A receive has ended without bytes: at the end of the stream, or with an error.
+    /// A receive ended without bytes, at the end of the stream or with an error.
     ReceiveEnded {
         id: ConnectionId,
         error: Option<Errno>,
@@ -32,18 +32,18 @@ pub(crate) enum Event {
     Writable {
         id: ConnectionId,
     },
-    /// The ring has written a batch of the WAL, or has failed to.
+    /// The ring's write of a WAL batch completed or failed.
     Written {
         result: Result<usize, Errno>,
     },
-    /// The doorbell has rung. With `is_last`, it has to be watched again.
+    /// The doorbell was signalled. With `is_last`, its poll must be rearmed.
     Rung {
         is_last: bool,
     },
 }
 
 impl Event {
-    /// Whether it brings what a peer has sent.
+    /// Whether the event carries input from a peer.
     pub(crate) fn is_of_peer(&mut self) -> bool {
         matches!(self, Event::Received { .. } | Event::ReceiveEnded { .. })
     }

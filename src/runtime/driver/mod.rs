@@ -1,16 +1,15 @@
-//! What the pump asks of the kernel, and what it hears back: one interface over io_uring and epoll.
-//! *Hot path.*
+//! The pump's interface to the kernel, implemented on both io_uring and epoll. *Hot path.*
 //!
-//! The interface is that of io_uring. The pump arms accepts and receives, which go on until they
-//! are cancelled, and reaps [`Event`]s with received bytes in them. `epoll` makes the same events
-//! with system calls of its own.
+//! The interface is modelled on io_uring. The pump arms multishot accepts and receives, and reaps
+//! [`Event`]s that carry the received bytes. `epoll` emulates the same events with its own system
+//! calls.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `ring` | the driver on io_uring |
-//! | `epoll` | the driver for where io_uring cannot be used |
-//! | `buffers` | the receive buffers of either |
-//! | `event` | what either reports |
+//! | `ring` | the io_uring driver |
+//! | `epoll` | the driver for systems where io_uring is unavailable |
+//! | `buffers` | the receive buffers of both |
+//! | `event` | the events of both |
 //!
 //! Invariant: a socket leaves a shard through [`Driver::close`] or [`Driver::release`].
 
@@ -31,8 +30,8 @@ use std::time::Duration;
 use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::listener::ListenerId;
 
-/// The sockets' side of one shard. The order of the fields matters: a ring must be dropped before
-/// the memory that it writes to.
+/// One shard's I/O driver. Field order matters: a ring must be dropped before the memory that it
+/// writes to.
 #[derive(Debug)]
 pub(super) struct Driver {
     kernel: Kernel,
@@ -48,7 +47,7 @@ enum Kernel {
 
 impl Driver {
     /// # Errors
-    /// When the kernel refuses. [`super::engine::remedy`] explains such an error.
+    /// If the kernel rejects the ring. [`super::engine::remedy`] explains such an error.
     pub(super) fn on_io_uring() -> io::Result<Driver> {
         let (ring, buffers) = Ring::new()?;
         let kernel = Kernel::Ring(ring);
@@ -56,7 +55,7 @@ impl Driver {
     }
 
     /// # Errors
-    /// When the process is out of descriptors or memory.
+    /// If the process is out of descriptors or memory.
     pub(super) fn on_epoll() -> io::Result<Driver> {
         Ok(Driver {
             kernel: Kernel::Epoll(Epoll::new()?),
@@ -64,7 +63,7 @@ impl Driver {
         })
     }
 
-    /// The ring, if there is one: it sends many loads with one system call.
+    /// The ring, if there is one. It can submit many sends with one system call.
     #[inline]
     pub(super) fn ring(&mut self) -> Option<&mut Ring> {
         match &mut self.kernel {
@@ -73,7 +72,7 @@ impl Driver {
         }
     }
 
-    /// Whether there is something to reap, without a system call. It may miss new work.
+    /// Whether there is something to reap. Makes no system call, so it may miss new work.
     #[inline]
     pub(super) fn has_work(&mut self) -> bool {
         match &mut self.kernel {
@@ -82,7 +81,7 @@ impl Driver {
         }
     }
 
-    /// Whether [`Driver::look`] can see new work. If not, only [`Driver::sleep`] can.
+    /// Whether [`Driver::look`] can detect new work. If not, only [`Driver::sleep`] can.
     pub(super) fn can_look(&self) -> bool {
         match &self.kernel {
             Kernel::Ring(ring) => !ring.is_blind(),
@@ -90,7 +89,7 @@ impl Driver {
         }
     }
 
-    /// Lets [`Driver::has_work`] see what has come, for a shard that spins.
+    /// Polls for new events so that [`Driver::has_work`] sees them. For a shard that busy-polls.
     #[inline]
     pub(super) fn look(&mut self) {
         if let Kernel::Epoll(epoll) = &mut self.kernel {
@@ -98,17 +97,17 @@ impl Driver {
         }
     }
 
-    /// Whether the next turn should reap at once, because of what this one has asked for.
+    /// Whether the next turn should reap immediately, because of operations queued in this one.
     #[inline]
     pub(super) fn has_queued(&mut self) -> bool {
         match &mut self.kernel {
-            // After a refusal, submissions reach the kernel a little later.
+            // After a rejection, submissions are retried only after a short delay.
             Kernel::Ring(ring) => ring.has_queued() && ring.refusal().is_none(),
             Kernel::Epoll(epoll) => epoll.has_work(),
         }
     }
 
-    /// Why the kernel has refused what was asked of it, if it had no memory.
+    /// The error with which the kernel last rejected submissions for lack of memory, if it did.
     #[inline]
     pub(super) fn refusal(&self) -> Option<Errno> {
         match &self.kernel {
@@ -117,10 +116,10 @@ impl Driver {
         }
     }
 
-    /// Appends what has happened.
+    /// Appends the completed events.
     ///
     /// # Errors
-    /// When the driver itself fails. The shard cannot go on then.
+    /// If the driver itself fails, which is fatal for the shard.
     #[inline]
     pub(super) fn reap(&mut self, events: &mut Vec<Event>) -> io::Result<()> {
         match &mut self.kernel {
@@ -129,10 +128,10 @@ impl Driver {
         }
     }
 
-    /// Sleeps until there is something to reap, or the time is over.
+    /// Sleeps until there is something to reap, or for `at_most`.
     ///
     /// # Errors
-    /// When the driver itself fails.
+    /// If the driver itself fails.
     pub(super) fn sleep(&mut self, at_most: Option<Duration>) -> io::Result<()> {
         match &mut self.kernel {
             Kernel::Ring(ring) => ring.sleep(1, at_most),
@@ -140,10 +139,10 @@ impl Driver {
         }
     }
 
-    /// Sleeps for this time. So many `arrivals` may end it sooner.
+    /// Sleeps for `at_most`. May return early once there are `arrivals` events.
     ///
     /// # Errors
-    /// When the driver itself fails.
+    /// If the driver itself fails.
     pub(super) fn linger(&mut self, arrivals: usize, at_most: Duration) -> io::Result<()> {
         match &mut self.kernel {
             Kernel::Ring(ring) => ring.linger(arrivals, at_most),
@@ -154,7 +153,8 @@ impl Driver {
         }
     }
 
-    /// Watches an eventfd from now on. Each write to it is an event; its value need not be read.
+    /// Starts polling an eventfd. Each write to it produces an event, and its value need not be
+    /// read.
     pub(super) fn listen(&mut self, bell: BorrowedFd<'_>) {
         match &mut self.kernel {
             Kernel::Ring(ring) => ring.listen(bell),
@@ -170,7 +170,7 @@ impl Driver {
         }
     }
 
-    /// Closes a listener. An armed accept ends with a last event.
+    /// Closes a listener. An armed accept ends with a final event.
     pub(super) fn stop_accepting(&mut self, socket: OwnedFd, listener: ListenerId) {
         match &mut self.kernel {
             Kernel::Ring(ring) => {
@@ -203,7 +203,7 @@ impl Driver {
         }
     }
 
-    /// Ends a receive. Its last event is an [`Event::ReceiveEnded`] with `ECANCELED`.
+    /// Cancels a receive. Its last event is an [`Event::ReceiveEnded`] with `ECANCELED`.
     pub(super) fn cancel_receive(&mut self, id: ConnectionId) {
         match &mut self.kernel {
             Kernel::Ring(ring) => ring.cancel_receive(id),
@@ -211,7 +211,7 @@ impl Driver {
         }
     }
 
-    /// Asks for one [`Event::Writable`] when the socket has room again.
+    /// Requests one [`Event::Writable`] when the socket becomes writable.
     pub(super) fn watch_writable(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
         match &mut self.kernel {
             Kernel::Ring(ring) => ring.watch_writable(socket, id),
@@ -227,7 +227,7 @@ impl Driver {
         }
     }
 
-    /// The socket goes to another shard. Nothing is armed on it.
+    /// Deregisters a socket that migrates to another shard. No operation may be armed on it.
     pub(super) fn release(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
         if let Kernel::Epoll(epoll) = &mut self.kernel {
             epoll.release(socket, id);
@@ -249,7 +249,7 @@ impl Driver {
         self.buffers.share(lent)
     }
 
-    /// Frees shared buffers that have no owner any more.
+    /// Returns shared buffers that no longer have an owner to the pool.
     #[inline]
     pub(super) fn take_back_shared(&mut self) {
         self.buffers.take_back_shared();

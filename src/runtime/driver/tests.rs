@@ -1,4 +1,4 @@
-//! Both drivers report the same for the same sockets.
+//! Tests that both drivers report the same events for the same sockets.
 
 use super::buffers::{BUFFER_BYTES, BUFFERS};
 use super::*;
@@ -23,7 +23,8 @@ fn write(socket: &OwnedFd, bytes: &[u8]) {
     assert_eq!(send(socket, bytes, SendFlags::empty()), Ok(bytes.len()));
 }
 
-/// The events of the first turn that has any, within so many turns that sleep a moment.
+/// Runs up to `turns` turns with a short sleep each, and returns the events of the first that has
+/// any.
 fn events_within(driver: &mut Driver, turns: usize) -> Vec<Event> {
     let mut events = Vec::new();
     for _ in 0..turns {
@@ -39,7 +40,8 @@ fn events_within(driver: &mut Driver, turns: usize) -> Vec<Event> {
     events
 }
 
-/// The bytes of a receive up to its end, and why it has ended. The buffers are not given back.
+/// Collects a receive's bytes until it ends, and the reason that it ended. The buffers are not
+/// released.
 fn receive_to_end(driver: &mut Driver) -> (Vec<Lent>, Vec<u8>, Option<Errno>) {
     let mut lent = Vec::new();
     let mut all = Vec::new();

@@ -1,7 +1,8 @@
-//! Connections whose sessions are over, until their sockets are closed. *Once per connection.*
+//! Handles connections from the end of their session until their socket is closed. *Once per
+//! connection.*
 //!
-//! Invariant: a socket is closed only when nothing of it is in flight, and no queued submission
-//! names it.
+//! Invariant: a socket is closed only when it has no operation in flight, and no queued submission
+//! refers to it.
 
 use super::shard_io::{ShardIo, socket_of};
 use crate::socket::{CLOSING_STALL_MAX, CloseDeadline};
@@ -10,14 +11,14 @@ use std::time::Duration;
 use trunkline_base::ids::ConnectionId;
 use trunkline_shards::session::close::CloseReason;
 
-/// Connections that one turn looks at.
+/// Maximum number of closing connections checked per turn.
 const CLOSING_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Closing {
-    /// Their sockets are still open.
+    /// Connections whose sessions have ended, but whose sockets are still open.
     connections: VecDeque<ConnectionId>,
-    /// This turn has closed some, so others may be ready, too.
+    /// Whether this turn closed any, in which case others may be ready too.
     has_closed_some: bool,
 }
 
@@ -27,26 +28,28 @@ impl Closing {
         self.has_closed_some && !self.connections.is_empty()
     }
 
-    /// How long a sleeping shard may leave them alone. `None`: there are none.
+    /// How long a sleeping shard may wait before it checks the closing connections again. `None` if
+    /// there are none.
     pub(super) fn wait(&self) -> Option<Duration> {
         self.connections.front()?;
-        // Each turn looks at some of them. All get their turn within a tenth of the time that they
-        // have.
+        // Each turn checks only some. Wake often enough to check all within a tenth of their
+        // timeout.
         let turns = u32::try_from(self.connections.len() / CLOSING_MAX + 1);
         Some(CLOSING_STALL_MAX / 10 / turns.unwrap_or(u32::MAX))
     }
 }
 
 impl ShardIo {
-    /// The session of a connection is over. What it has written is still sent, for a while.
+    /// Starts closing a connection whose session has ended. Its pending output is still sent, until
+    /// a deadline.
     pub(super) fn begin_close(&mut self, id: ConnectionId, reason: CloseReason) {
         if let Some(socket) = self.sockets.get(id) {
             if let Some(stages) = &mut socket.transport.stages {
                 stages.part(reason.websocket_status(), &reason.to_string());
             }
-            // The kernel would go on sending the old messages of a link that is silent, replaced or
-            // ended by `-ERR`. nats-server may still read them, after newer ones from the next
-            // link.
+            // Reset a link that is silent, replaced or ended by `-ERR`. Otherwise the kernel would
+            // keep sending its old messages, and nats-server might read them after newer ones from
+            // the next link.
             let is_given_up = matches!(
                 reason,
                 CloseReason::DuplicateRoute | CloseReason::ParseError
@@ -54,7 +57,8 @@ impl ShardIo {
             let mut deadline = CloseDeadline::new(self.now, self.shard.pending(id));
             if socket.transport.is_link && (is_given_up || reason.is_silence()) {
                 socket.transport.reset_on_close();
-                // A full socket would stay open for the rest of the outbox.
+                // Expire the deadline now, or a full socket would stay open for the rest of the
+                // outbox.
                 if socket
                     .in_flight
                     .as_ref()
@@ -74,12 +78,13 @@ impl ShardIo {
         let socket = self.sockets.get(id);
         if let Some(deadline) = socket.and_then(|socket| socket.closing.as_mut()) {
             deadline.drain(self.now);
-            // The client may be one whose reading was paused.
+            // Reading from this client may have been paused.
             self.resume_reading(id);
         }
     }
 
-    /// Closes the sockets of ended sessions that have nothing left to send, or no time left.
+    /// Closes the sockets of ended sessions that have nothing left to send, or whose deadline has
+    /// passed.
     pub(super) fn close_sockets(&mut self) {
         self.closing.has_closed_some = false;
         for _ in 0..self.closing.connections.len().min(CLOSING_MAX) {
@@ -87,12 +92,12 @@ impl ShardIo {
                 break;
             };
             let pending = self.shard.pending(id);
-            // Some of what the connection is owed may be on another shard.
+            // Part of the connection's output may still be on another shard.
             let is_arriving = self.socket(id).is_arriving && !self.is_stopping;
             let owes = is_arriving || pending > 0 || self.owes_goodbye(id);
             let socket = socket_of(&mut self.sockets, id);
             let is_draining = !self.is_stopping && socket.is_draining(self.now);
-            // When the server stops, it waits for no slow connection, even if there is progress.
+            // A stopping server does not wait for slow connections, even if they make progress.
             let owed = if self.is_stopping {
                 usize::MAX
             } else {
@@ -104,7 +109,8 @@ impl ShardIo {
             if (owes || is_draining) && !is_late && !socket.transport.is_broken {
                 self.closing.connections.push_back(id);
             } else if in_kernel {
-                // The kernel still reads the load. It lets go of it soon after the shutdown.
+                // The kernel is still reading the buffer of a send. It releases it soon after the
+                // shutdown.
                 socket.transport.shut_down();
                 self.closing.connections.push_back(id);
             } else {
@@ -125,8 +131,8 @@ impl ShardIo {
         self.closing.has_closed_some = true;
     }
 
-    /// Has the stages send their last words, now that the session has nothing left to send. Gives
-    /// whether they have not left yet.
+    /// Has the stages send their closing frames, now that the session has nothing left to send.
+    /// Returns whether those are still unsent.
     #[inline]
     fn owes_goodbye(&mut self, id: ConnectionId) -> bool {
         let socket = socket_of(&mut self.sockets, id);

@@ -1,5 +1,5 @@
-//! What the supervisor and the acceptor want of a shard, and what the shard reports. *Control
-//! path.*
+//! Executes directives from the supervisor and the acceptor, and sends the shard's reports.
+//! *Control path.*
 
 use super::Pump;
 use super::uncounted;
@@ -13,20 +13,20 @@ use trunkline_base::ids::ShardId;
 use trunkline_base::limits::BUDGET_UNLIMITED;
 use trunkline_shards::shard::Shard;
 
-/// Directives that one turn follows.
+/// Maximum number of directives handled per turn.
 const DIRECTIVES_MAX: usize = 16;
 
-/// The directives of a shard, and the reports that it owes for them.
+/// A shard's incoming directives, and the reports that it owes for them.
 #[derive(Debug)]
 pub(super) struct Mailbox {
     directives: Directives,
-    /// There may be directives that no turn has looked at.
+    /// Whether the mailbox may hold unhandled directives.
     has_more: bool,
-    /// Reloads that the supervisor does not know to be done.
+    /// The number of reloads not yet reported as done.
     reloads_owed: u32,
-    /// The supervisor does not know yet that the listeners are closed.
+    /// Whether the supervisor is still waiting for [`Report::StoppedAccepting`].
     owes_closed_doors: bool,
-    /// The supervisor waits until this is dropped: [`Directive::StopStreams`].
+    /// Dropping this tells the supervisor that [`Directive::StopStreams`] is done.
     stopping_streams: Option<Sender<Infallible>>,
 }
 
@@ -47,7 +47,7 @@ impl Mailbox {
 }
 
 impl Pump {
-    /// Follows directives. Gives whether there were any.
+    /// Handles pending directives. Returns whether there were any.
     pub(super) fn follow_directives(&mut self) -> bool {
         let id = self.io.id();
         if !self.mailbox.has_more && !self.io.bells.has_mail(id) {
@@ -114,14 +114,15 @@ impl Pump {
             Directive::Complete(rest) => shard.complete_move(rest),
             Directive::Answer(request) => {
                 (request.reply)(shard.answer(&request.survey_query), &self.io.pulse);
-                // A page is the work of a whole turn, and the next one may be asked for already.
+                // Exhaust the budget: a page is a whole turn's work, and the next one may already
+                // be requested.
                 shard.grant(0);
             }
             Directive::Call(call) => (call.0)(shard),
             Directive::SignOfLife => self.report(Report::Alive),
             Directive::LameDuck => shard.enter_lame_duck(),
             Directive::PurgeAccount(account, reply) => {
-                // The request may have been given up.
+                // The requester may have given up.
                 let _ = reply.send(shard.purge_some_streams(&account));
             }
             Directive::Inherit(streams, _taken) => {
@@ -131,7 +132,7 @@ impl Pump {
             }
             Directive::HandOver(sender) => {
                 if shard.hand_over_streams() {
-                    // The supervisor may have heard that from another shard.
+                    // The supervisor may already have received this from another shard.
                     let _ = sender.send(());
                 }
             }
@@ -141,8 +142,9 @@ impl Pump {
             }
             Directive::ShutDown => {
                 self.io.is_stopping = true;
-                // What other shards have pushed before is for the clients that are closed now, too:
-                // the rest of an unfinished drain, what was owed to it, and what has come since.
+                // First deliver what other shards have already pushed for the clients about to be
+                // closed. That takes three drains: the rest of an unfinished one, the parcels owed
+                // to it, and later arrivals.
                 shard.grant(BUDGET_UNLIMITED);
                 for _ in 0..3 {
                     self.io.drain_lanes();
@@ -169,9 +171,9 @@ impl Pump {
         self.reports.send(what(self.io.id()));
     }
 
-    /// Reports directives that are done only now.
+    /// Sends the reports for directives that have just completed.
     pub(super) fn send_owed_reports(&mut self) {
-        // A reload is done once the other shards can know everything that follows from it.
+        // A reload is done once all resulting announcements have been pushed to the other shards.
         let shard = &self.io.shard;
         let is_waiting = || shard.is_reloading() || shard.has_open_parcels();
         if self.mailbox.stopping_streams.is_some()

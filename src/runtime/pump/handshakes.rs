@@ -1,12 +1,12 @@
-//! Connections whose sessions have not begun: PROXY headers and TLS handshakes. *A few times per
-//! connection.*
+//! Connections whose sessions have not started yet: PROXY headers and TLS handshakes. *A few times
+//! per connection.*
 //!
-//! A TLS handshake costs a hundred times as much as a full buffer of messages. So handshakes wait
-//! in a queue of their own, and a turn gives them a slice of time after everything else: many
-//! logins at once delay logins, not messages (docs/decisions/0007).
+//! A TLS handshake costs a hundred times as much as a full buffer of messages. Handshakes therefore
+//! wait in their own queue, and each turn gives them a time slice after everything else. A login
+//! storm thus delays logins, not messages (docs/decisions/0007).
 //!
-//! Invariant: what comes with the last bytes of a handshake reaches the session before anything
-//! later.
+//! Invariant: data that arrives with the last bytes of a handshake reaches the session before any
+//! later data.
 
 use super::shard_io::ShardIo;
 use crate::inbox::{Kept, Part, Received, SocketEnd};
@@ -24,23 +24,23 @@ use trunkline_protocols::wire::handshake::{Established, Refusal, Step};
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
 use trunkline_shards::session::close::CloseReason;
 
-/// What one turn spends on handshakes. The one that has begun is finished.
+/// The time that one turn spends on handshakes. A step that has started is finished.
 const SLICE: Duration = Duration::from_micros(250);
-/// A handshake with more bytes than this does not wait for its slice: more would only pile up.
+/// A handshake with more pending bytes than this runs immediately, so that they do not pile up.
 const WAITING_BYTES_MAX: usize = 256 * 1024;
-/// How often the log says how many handshakes were refused.
+/// The interval at which the number of throttled handshakes is logged.
 const REFUSED_EVERY: Duration = Duration::from_secs(1);
 
-/// The handshakes of one shard. Their state is in the stages of their connections.
+/// One shard's handshake scheduler. The handshakes' state is in their connections' stages.
 #[derive(Debug)]
 pub(super) struct Handshakes {
-    /// For connections that come from now on.
+    /// Applies to new connections.
     policies: ListenerPolicies,
-    /// Connections whose handshakes can go on, in the order in which they became ready.
+    /// Connections whose handshakes can progress, in the order in which they became ready.
     ready: VecDeque<ConnectionId>,
-    /// When handshakes can go on although nothing comes. Entries may be out of date.
+    /// The handshakes' timers. Entries may be stale.
     deadlines: BinaryHeap<Reverse<(Now, Slot, u32)>>,
-    /// When to log how many were refused.
+    /// When to log the number of throttled handshakes.
     tell_refused_at: Option<Now>,
 }
 
@@ -62,14 +62,14 @@ impl Handshakes {
         self.policies = policies;
     }
 
-    /// Has the handshake of a connection go on in the next slice.
+    /// Schedules a connection's handshake for the next slice.
     pub(super) fn queue(&mut self, socket: &mut Socket) {
         if !std::mem::replace(&mut socket.is_handshake_queued, true) {
             self.ready.push_back(socket.id);
         }
     }
 
-    /// Adds received bytes to a handshake. Gives whether it has to go on at once.
+    /// Feeds received bytes to a handshake. Returns whether it must run immediately.
     pub(super) fn receive(&mut self, socket: &mut Socket, bytes: &[u8]) -> bool {
         let Some(handshake) = socket.handshake() else {
             return false;
@@ -80,7 +80,7 @@ impl Handshakes {
         is_full
     }
 
-    /// When something is due although nothing comes.
+    /// The earliest timer.
     pub(super) fn deadline(&self) -> Option<Now> {
         let handshake = self.deadlines.peek().map(|Reverse((at, ..))| *at);
         [handshake, self.tell_refused_at]
@@ -91,7 +91,7 @@ impl Handshakes {
 }
 
 impl ShardIo {
-    /// Goes on with handshakes for a slice of time. Gives whether there is more to do at once.
+    /// Runs handshakes for one time slice. Returns whether more are ready.
     #[inline]
     pub(super) fn run_handshakes(&mut self) -> bool {
         let is_due = |at: Now| at <= self.now;
@@ -112,7 +112,8 @@ impl ShardIo {
             self.tell_refused();
         }
         let began = self.clock.now();
-        // The last bytes of a handshake may bring messages, which wait while the lanes are full.
+        // The last bytes of a handshake may carry messages, which must wait while the lanes are
+        // full.
         while !self.shard.is_congested() {
             let Some(id) = self.handshakes.ready.pop_front() else {
                 return false;
@@ -140,7 +141,7 @@ impl ShardIo {
         }
     }
 
-    /// Goes on with a handshake as far as possible.
+    /// Advances a handshake as far as possible.
     pub(super) fn advance(&mut self, id: ConnectionId) {
         while let Some(step) = self.next_step(id) {
             match step {
@@ -156,7 +157,7 @@ impl ShardIo {
         }
     }
 
-    /// The next step of a handshake, unless it has to wait for bytes or for its deadline.
+    /// A handshake's next step, unless it must wait for bytes or for its deadline.
     fn next_step(&mut self, id: ConnectionId) -> Option<Step> {
         let socket = self.sockets.get(id)?;
         socket.is_handshake_queued = false;
@@ -198,10 +199,10 @@ impl ShardIo {
         }
     }
 
-    /// Ends a handshake whose peer has gone.
+    /// Ends a handshake whose peer has disconnected.
     pub(super) fn cut_off(&mut self, id: ConnectionId, end: SocketEnd) {
         if self.socket(id).is_handshake_queued {
-            // The waiting bytes may still finish it.
+            // The pending bytes may still complete the handshake.
             self.advance(id);
         }
         if self.socket(id).handshake().is_none() {
@@ -217,7 +218,7 @@ impl ShardIo {
         }
     }
 
-    /// Why a socket could not be read, in Go's words.
+    /// Formats a socket read error as Go does.
     fn read_error(&mut self, id: ConnectionId, error: Errno) -> String {
         let ends = self.socket(id).local_address().zip(
             self.shard

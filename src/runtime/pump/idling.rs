@@ -1,6 +1,6 @@
-//! What a shard does between two turns: nothing, spin, linger or sleep (docs/decisions/0006).
+//! What a shard does between two turns: continue, spin, linger or sleep (docs/decisions/0006).
 //!
-//! `runtime::idle` decides; this file does it. *Between turns.*
+//! `runtime::idle` holds the policy, and this file executes it. *Between turns.*
 
 use super::Pump;
 use super::shard_io::ShardIo;
@@ -13,19 +13,20 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_os::clock;
 
-/// More bytes than this between two idle periods are a stream, not an exchange of messages.
+/// More bytes than this between two idle periods indicate bulk traffic rather than
+/// request-response.
 const STREAM_BYTES: usize = 4 * 1024;
-/// After a turn with at most so many messages, a shard in the middle of a stream lingers.
+/// During bulk traffic, a shard may linger after a turn with at most this many messages.
 const SMALL_TURN: u64 = 256;
-/// How often a shard that waits for room on a lane looks again.
+/// The polling interval of a shard that is blocked on a full lane.
 const CONGESTION_POLL: Duration = Duration::from_micros(100);
-/// How often the first shard of an idle server looks for a step of the system's clock.
+/// How often an idle server's first shard checks for a step in the system clock.
 const CLOCK_POLL: Duration = Duration::from_secs(10);
 
 impl Pump {
-    /// Spins, lingers or sleeps after a turn with so many messages, if it makes sense.
+    /// Spins, lingers or sleeps after a turn that handled `messages` messages, if appropriate.
     pub(super) fn idle_after(&mut self, has_more: bool, messages: u64) -> io::Result<()> {
-        // A turn for so few messages costs more than they do.
+        // For so few messages, the overhead of a turn costs more than the messages do.
         let is_small = (1..=SMALL_TURN).contains(&messages) && self.io.inbox.is_empty();
         if has_more && !is_small {
             return Ok(());
@@ -46,7 +47,7 @@ impl Pump {
         if self.spin() { Ok(()) } else { self.sleep() }
     }
 
-    /// How long to sleep without being woken by single messages. `None`: not at all.
+    /// How long to sleep without being woken by single messages. `None` for not at all.
     fn linger_time(&mut self) -> Option<Duration> {
         let activity = &mut self.io.activity;
         activity.messages = self.io.shard.messages();
@@ -55,11 +56,11 @@ impl Pump {
             .linger(self.io.now, *activity, clock::processor_time)
     }
 
-    /// Looks for work for a moment before sleeping. Gives whether some came.
+    /// Busy-polls briefly before sleeping. Returns whether work arrived.
     ///
-    /// Not in the middle of a stream: there, a sleep only makes the next batch larger, and a spin
-    /// takes time on the core from the client at the other end. A spin is for single messages whose
-    /// answer a client waits for.
+    /// Skipped during bulk traffic, where a sleep only makes the next batch larger, and a spin
+    /// takes CPU time from the client. Spinning is for single messages whose response a client is
+    /// waiting for.
     fn spin(&mut self) -> bool {
         let is_stream = std::mem::take(&mut self.io.moved) > STREAM_BYTES;
         if is_stream || !self.io.driver.can_look() {
@@ -99,12 +100,12 @@ impl Pump {
         Ok(())
     }
 
-    /// When there is something to do although nothing comes.
+    /// The earliest time at which the shard must wake without an event.
     fn wake_at(&self) -> Option<Now> {
         let io = &self.io;
         let after = |wait| io.clock.now().after(wait);
-        // A lane rings no bell when it has room again. It may have got room since the turn found it
-        // full.
+        // Poll, because a lane does not ring the doorbell when it has room again. It may have
+        // drained since the turn found it full.
         let wants_room = io.shard.is_congested() || io.wants_room();
         [
             io.shard.deadline(),
@@ -123,13 +124,13 @@ impl Pump {
 }
 
 impl ShardIo {
-    /// Whether a turn that has just ended should be followed by another one at once.
+    /// Whether another turn should follow immediately.
     #[inline]
     pub(super) fn has_news(&mut self) -> bool {
         self.has_arrivals() || self.shard.deadline().is_some_and(|at| at <= self.now)
     }
 
-    /// Whether something has come for the next turn.
+    /// Whether any input has arrived for the next turn.
     #[inline]
     fn has_arrivals(&mut self) -> bool {
         self.driver.has_work() || self.shard.has_arrivals() || self.bells.has_mail(self.id())

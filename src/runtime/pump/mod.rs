@@ -1,20 +1,26 @@
-//! The turn of a shard, from top to bottom: [`Pump::turn`]. *Hot path.*
+//! A shard's event loop. [`Pump::turn`] shows one iteration from top to bottom. *Hot path.*
 //!
 //! Each shard's thread runs one pump, on either driver. A turn moves bytes between the kernel and
-//! the shard, in the order that `trunkline_shards::shard` asks for. A turn without work is followed
-//! by an idle period: the pump spins, lingers or sleeps.
+//! the shard, in the order that `trunkline_shards::shard` requires. A turn without work is followed
+//! by an idle period, in which the pump spins, lingers or sleeps.
 //!
-//! | file | what |
+//! ```text
+//! reap -> drain lanes -> ingest -> timers, chores, handshakes -> flush -> rearm, close
+//!  ^                                                                          |
+//!  +------------------- spin, linger or sleep if idle ------------------------+
+//! ```
+//!
+//! | file | contents |
 //! |---|---|
-//! | `shard_io` | the shard, its driver and its sockets: what the steps of a turn work on |
-//! | `handshakes` | connections whose sessions have not begun |
+//! | `shard_io` | the shard, its driver and its sockets: the state that a turn works on |
+//! | `handshakes` | connections whose sessions have not started |
 //! | `uncounted` | the server's own connection, and links to other servers |
 //! | `receiving`, `unarmed` | from the kernel's receive buffers to the sessions |
 //! | `sending` | from the outboxes to the sockets |
-//! | `storing` | work on the files of streams, and the writes of the WAL |
-//! | `closing` | connections whose sessions are over |
-//! | `socket_move` | connections that move to another shard, and those that come |
-//! | `directives` | what the supervisor and the acceptor want, and reports to the supervisor |
+//! | `storing` | stream file I/O, and WAL writes |
+//! | `closing` | connections whose sessions have ended |
+//! | `socket_move` | connections that migrate between shards |
+//! | `directives` | directives from the supervisor and acceptor, and reports back |
 //! | `idling` | between turns |
 
 mod closing;
@@ -61,22 +67,22 @@ use trunkline_routing::auth::{Check, CheckResult, Finding};
 use trunkline_routing::links::LinkNews;
 use trunkline_shards::shard::{Effect, Shard};
 
-/// Accepted connections that one turn begins.
+/// Maximum number of accepted connections started per turn.
 const NEWCOMERS_MAX: usize = 32;
-/// How often the log says that the kernel has no memory for I/O.
+/// Minimum interval between warnings that the kernel has no memory for I/O.
 const REFUSAL_TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// Drives one shard.
+/// The event loop that drives one shard.
 #[derive(Debug)]
 pub(super) struct Pump {
     io: ShardIo,
-    /// What the driver has reported; empty between turns.
+    /// A reusable buffer for the driver's events. Empty between turns.
     events: Vec<Event>,
-    /// What the shard wants done; empty between turns.
+    /// A reusable buffer for the shard's effects. Empty between turns.
     effects: Vec<Effect>,
-    /// On shard 0.
+    /// Only on shard 0.
     acceptor: Option<Acceptor>,
-    /// Connections that have been accepted and have not begun.
+    /// Connections that have been accepted but not started.
     newcomers: VecDeque<Arrival>,
     mailbox: Mailbox,
     reports: Reports,
@@ -91,15 +97,15 @@ pub(super) struct Pump {
     idle: Idle,
     trimming: Trimming,
     growth: Growth,
-    /// Until a shard that stands by has asked for its ring.
+    /// Set until a shard on standby has requested its ring.
     ring_source: Option<DriverChoice>,
-    /// When the log last said that the kernel has no memory for I/O.
+    /// When the kernel's lack of memory for I/O was last logged.
     refusal_told_at: Option<Now>,
 }
 
 impl Pump {
-    /// It is boxed, because each copy on the stack would take its memory for as long as the thread
-    /// lives.
+    /// Returns a box, because each copy on the stack would keep that stack memory resident for the
+    /// thread's lifetime.
     pub(super) fn new(
         shard: Shard,
         mut driver: Driver,
@@ -151,10 +157,10 @@ impl Pump {
     /// Runs turns until the shard has shut down.
     ///
     /// # Errors
-    /// When the driver fails.
+    /// If the driver fails.
     pub(super) fn run(&mut self) -> io::Result<()> {
         self.io.listen_to_bell();
-        // Streams announce their subjects before any shard has a client.
+        // Let streams announce their subjects before any shard has a client.
         self.turn()?;
         while (self.io.shard.has_chores() || !self.io.shard.may_send()) && !self.io.is_stopping {
             self.turn()?;
@@ -167,7 +173,7 @@ impl Pump {
             }
             let messages_before = self.io.shard.messages();
             let has_more = self.turn()?;
-            // Nothing would end a sleep after the last turn.
+            // Check before idling, because nothing would wake the shard after its last turn.
             if self.is_over() {
                 break;
             }
@@ -184,7 +190,8 @@ impl Pump {
         Ok(())
     }
 
-    /// A shard that has stood by calls this before it has a socket.
+    /// Switches a shard that was on standby from epoll to io_uring. Must be called before it has a
+    /// socket.
     fn change_to_ring(&mut self) {
         let source = self.ring_source.take();
         if let Some(ring) = source.and_then(|it| it.later_ring(self.io.id())) {
@@ -200,23 +207,23 @@ impl Pump {
         self.io.is_stopping && has_left && !self.io.shard.has_files_out()
     }
 
-    /// One turn. Gives whether there is more to do at once.
+    /// Runs one turn. Returns whether another should follow immediately.
     ///
-    /// Reap before drain, drain before ingest, parcels before sends: docs/internals/architecture.md
-    /// says why.
+    /// The order is reap before drain, drain before ingest, and parcels before sends.
+    /// docs/internals/architecture.md explains why.
     fn turn(&mut self) -> io::Result<bool> {
         self.io.begin_turn();
         let began = self.io.now;
         self.rebalance();
 
-        // Reap: learn what the kernel has done. Received bytes are only noted.
+        // Reap: collect the kernel's completions. Received bytes are only queued.
         let mut has_heard = self.reap()?;
 
-        // Drain: take in what the other shards have pushed.
+        // Drain: process what the other shards have pushed.
         self.io.shard.grant(DRAIN_STEPS);
         self.io.drain_lanes();
 
-        // Ingest: give received bytes to their sessions.
+        // Ingest: pass received bytes to their sessions.
         self.io.shard.grant(CHORE_STEPS);
         let mut busy = self.follow_directives();
         busy |= self.begin_newcomers();
@@ -228,7 +235,7 @@ impl Pump {
         busy |= self.io.run_handshakes();
         self.retry_accept();
 
-        // Flush: begin the write of the WAL, push parcels, then send.
+        // Flush: start the WAL write, push parcels, then send.
         if let Some(write) = self.io.shard.take_wal_write() {
             self.begin_write(write);
         }
@@ -255,7 +262,7 @@ impl Pump {
         Ok(has_more)
     }
 
-    /// Moves connections and streams away if this shard has too much to do, or next to nothing.
+    /// Migrates connections and streams away if this shard is overloaded or nearly idle.
     fn rebalance(&mut self) {
         if let Some(balance) = &mut self.io.balance {
             let moves = balance.turn_begins(self.io.now, &self.io.shard);
@@ -269,7 +276,7 @@ impl Pump {
         }
     }
 
-    /// Submits what is queued and notes what the kernel has done. Gives whether anything has come.
+    /// Submits queued operations and handles completions. Returns whether any input arrived.
     fn reap(&mut self) -> io::Result<bool> {
         let mut events = std::mem::take(&mut self.events);
         self.io.driver.reap(&mut events)?;
@@ -313,8 +320,7 @@ impl Pump {
         self.newcomers.extend(arrival);
     }
 
-    /// Begins connections that have been accepted, a few in each turn. Gives whether there were
-    /// any.
+    /// Starts a bounded number of accepted connections. Returns whether there were any.
     fn begin_newcomers(&mut self) -> bool {
         let some = self.newcomers.len().min(NEWCOMERS_MAX);
         for arrival in self.newcomers.drain(..some) {
@@ -323,7 +329,7 @@ impl Pump {
         some > 0
     }
 
-    /// Hands over connections to other shards, between parcels and sends.
+    /// Hands over migrating connections, after pushing parcels and before sends.
     #[cold]
     fn hand_over_leaving(&mut self) {
         self.io.push_parcels();
@@ -340,11 +346,12 @@ impl Pump {
         }
     }
 
-    /// Does what the shard asks for.
+    /// Performs the effects that the shard requested.
     fn perform_effects(&mut self) {
         let mut effects = std::mem::take(&mut self.effects);
         self.io.shard.take_effects(&mut effects);
-        // One effect may lead to another. None may be left: the shard may sleep after this turn.
+        // One effect may cause another. Loop until none is left, because the shard may sleep after
+        // this turn.
         while !effects.is_empty() {
             for effect in effects.drain(..) {
                 self.perform(effect);
@@ -361,7 +368,8 @@ impl Pump {
             Effect::PauseReading(id) => self.io.pause_reading(id),
             Effect::ResumeReading(id) => self.io.resume_reading(id),
             Effect::Check(id, check) => self.begin_check(id, check),
-            // Newcomers are clients too. The shard reports again when it has closed them.
+            // Connections that have not started yet are clients too. The shard reports again once
+            // it has closed them.
             Effect::Deserted if !self.newcomers.is_empty() => {}
             Effect::Deserted => self.report(Report::Deserted),
             Effect::Arrived(id) => socket_move::arrived(&mut self.io, id),
@@ -369,10 +377,10 @@ impl Pump {
                 self.moving.post(&self.io, to, Directive::Complete(rest));
             }
             Effect::AccountChanged(change) => self.account_changes.note(change),
-            // A shard never waits for the monitor, so a full channel loses the event.
+            // A shard never blocks on the monitor, so the event is dropped if the channel is full.
             Effect::History(event) => _ = self.history.try_send(event),
             Effect::AccountWanted(key) => self.reports.send(Report::AccountOfStream(key)),
-            // The thread has gone when the server stops.
+            // Ignore errors: the receiving thread is gone when the server stops.
             Effect::Link(number, news) => drop(self.link_news.send((number, news))),
             Effect::Frame(id, is_on) => uncounted::frame(&mut self.io, id, is_on),
             Effect::Linked(id) => uncounted::relink(&mut self.io, id),
@@ -389,7 +397,7 @@ impl Pump {
         }
     }
 
-    /// Hands a check to the thread that does this kind.
+    /// Submits a check to the thread that handles its kind.
     fn begin_check(&mut self, connection: ConnectionId, check: Check) {
         let shard = self.io.id();
         let login = WaitingLogin { shard, connection };
@@ -399,7 +407,8 @@ impl Pump {
                 self.lookup_jobs.try_send((login, check)).is_ok()
             }
             Check::Inquiry(_) => {
-                // Without room, the client gets an error for its message, and stays connected.
+                // If the queue is full, the client gets an error for its message, but stays
+                // connected.
                 let refused = self.lookup_jobs.try_send((login, check)).err();
                 if let Some((_, Check::Inquiry(inquiry))) = refused.map(|it| it.into_inner()) {
                     let result = CheckResult::Inquiry(Box::new((*inquiry, Finding::Unknown)));
@@ -414,7 +423,7 @@ impl Pump {
         }
     }
 
-    /// Whether there is work that the next turn can go on with at once.
+    /// Whether the next turn has work that it can start immediately.
     fn has_more_work(&mut self) -> bool {
         self.io.driver.has_queued()
             || self.mailbox.has_more()
@@ -434,7 +443,7 @@ impl Pump {
         }
     }
 
-    /// Logs that the kernel does not take what is queued, but not in every turn.
+    /// Logs, with rate limiting, that the kernel rejects submissions.
     #[cold]
     fn tell_refusal(&mut self) {
         let now = self.io.now;
@@ -455,7 +464,7 @@ impl Drop for Pump {
     fn drop(&mut self) {
         for socket in self.io.sockets.drain() {
             if let Some(in_flight) = socket.in_flight.filter(|load| load.in_kernel) {
-                // The kernel may read it until the process ends.
+                // Leak the buffer, because the kernel may read it until the process exits.
                 std::mem::forget(in_flight.load);
             }
         }

@@ -1,14 +1,13 @@
-//! From the kernel's receive buffers to the sessions. *Hot path.*
+//! The receive path, from the kernel's receive buffers to the sessions. *Hot path.*
 //!
 //! Invariants
-//! - Bytes of a connection reach its session in order, and the end of the connection comes after
-//!   them.
-//! - A receive buffer goes back to the kernel as soon as its bytes are taken. While the lanes are
-//!   full, received bytes stay where they are: the kernel runs out of buffers, and TCP slows the
-//!   publishers.
-//! - While bytes of a connection wait for a budget, no more are received from it.
-//! - Unless the lanes are full, the kernel has a few free buffers at the beginning of each turn,
-//!   even during a flood.
+//! - A connection's bytes reach its session in order, followed by the end of the connection.
+//! - A receive buffer is returned to the kernel as soon as its bytes are consumed. While the lanes
+//!   are full, received bytes stay in their buffers, so the kernel runs out of buffers and TCP
+//!   slows the publishers.
+//! - While a connection's bytes are waiting for budget, no more are received from it.
+//! - Unless the lanes are full, the kernel has a few free buffers at the start of each turn, even
+//!   during a flood.
 
 use super::shard_io::{ShardIo, socket_of};
 use crate::driver::Driver;
@@ -25,18 +24,18 @@ use trunkline_shards::session::close::CloseReason;
 use trunkline_shards::session::endpoint::Endpoint;
 use trunkline_shards::shard::Shard;
 
-/// Receive buffers that are free for the kernel at the beginning of a turn.
+/// The number of receive buffers to keep free for the kernel at the start of a turn.
 const FREE_BUFFERS: usize = 8;
-/// Bytes that a shard copies out of receive buffers for that, in all.
+/// Maximum total bytes that a shard copies out of receive buffers to free them.
 const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Connections that it looks at to find such bytes.
+/// Maximum number of connections searched for buffers to free.
 const SEARCHED_MAX: usize = 128;
-/// The size of a client's reads while streams pause publishers. A paused client keeps all that was
-/// read from it, and there may be thousands of them.
+/// The read size for clients while streams are pausing publishers. A paused client holds on to
+/// everything read from it, and there may be thousands of them.
 const SHORT_READ_BYTES: u16 = 16 * 1024;
 
 impl ShardIo {
-    /// Notes bytes that the kernel has received. They wait until the lanes are drained.
+    /// Queues bytes that the kernel received. They are processed after the lanes are drained.
     #[inline]
     pub(super) fn received(&mut self, id: ConnectionId, bytes: Lent, is_last: bool) {
         let len = self.driver.bytes(&bytes).len();
@@ -62,7 +61,7 @@ impl ShardIo {
         }
     }
 
-    /// Notes that a receive has ended without bytes.
+    /// Handles a receive that ended without bytes.
     pub(super) fn received_nothing(&mut self, id: ConnectionId, error: Option<Errno>) {
         match error {
             None => self.socket_ended(id, SocketEnd::Closed),
@@ -72,11 +71,11 @@ impl ShardIo {
         }
     }
 
-    /// Gives received bytes to their sessions, a helping of each connection at a time. Stops when
-    /// the budget is spent or the lanes are full. Gives whether there was anything.
+    /// Passes received bytes to their sessions, one share per connection at a time. Stops when the
+    /// budget is spent or the lanes are full. Returns whether there was any input.
     pub(super) fn ingest(&mut self) -> bool {
         if self.shard.is_congested() {
-            // Without `begin_turn`: no connection loses its turn.
+            // Skip `begin_turn`, so that no connection loses its turn.
             return false;
         }
         let mut busy = false;
@@ -104,7 +103,7 @@ impl ShardIo {
         busy
     }
 
-    /// Gives a session what its connection has received, until the helping is used up.
+    /// Passes a connection's pending input to its session, until its share is used up.
     fn ingest_from(&mut self, id: ConnectionId) {
         loop {
             let Some(socket) = self.sockets.get(id) else {
@@ -157,7 +156,7 @@ impl ShardIo {
         }
     }
 
-    /// Passes received bytes through the stages of their connection.
+    /// Passes received bytes through their connection's stages.
     fn read_staged(&mut self, id: ConnectionId, mut received: Received) {
         let bytes = match &mut received {
             Received::Lent(lent) => self.driver.bytes_mut(lent),
@@ -189,7 +188,7 @@ impl ShardIo {
         self.keep_order(id, intake);
     }
 
-    /// Passes decrypted bytes through the other stages of their connection.
+    /// Passes decrypted bytes through their connection's remaining stages.
     fn read_decrypted(&mut self, id: ConnectionId, mut kept: Kept) {
         let socket = socket_of(&mut self.sockets, id);
         let Some(stages) = socket.stages() else {
@@ -209,8 +208,8 @@ impl ShardIo {
         self.keep_order(id, intake);
     }
 
-    /// Has the session read what it has not taken before everything else, and learn of the end
-    /// after that.
+    /// Requeues the stages' unconsumed output ahead of all other input, followed by the end of the
+    /// stream if it was reached.
     fn keep_order(&mut self, id: ConnectionId, intake: Intake) {
         let end = intake.end.map(|end| reason_of(end, id, &mut self.shard));
         if intake.unread.is_empty() && intake.decrypted.is_empty() {
@@ -230,7 +229,7 @@ impl ShardIo {
         }
     }
 
-    /// Has the session read a part before everything else that waits.
+    /// Queues a part ahead of all other pending input, and schedules the connection.
     pub(super) fn read_next(&mut self, id: ConnectionId, part: Part) {
         let socket = self.sockets.get(id).filter(|socket| socket.has_reader());
         if let Some(socket) = socket {
@@ -239,19 +238,19 @@ impl ShardIo {
         }
     }
 
-    /// Puts back what is left of a part.
+    /// Requeues the rest of a part.
     fn put_back(&mut self, id: ConnectionId, part: Part) {
         let socket = socket_of(&mut self.sockets, id);
         socket.waiting.put_back(part, &mut self.inbox);
     }
 
-    /// The session has read everything that came before the end of the socket.
+    /// Handles the end of a socket, once the session has read everything before it.
     fn end_input(&mut self, id: ConnectionId, end: SocketEnd) {
         if self.socket(id).transport.stages.is_some() {
             self.cut_off(id, end);
             let socket = socket_of(&mut self.sockets, id);
             if !socket.waiting.is_empty() {
-                // The handshake was finished after all, and has left bytes for the session.
+                // The handshake completed after all, and left bytes for the session.
                 let end = Part::SocketEnded(end);
                 return socket.waiting.put_last(end, &mut self.inbox);
             }
@@ -260,8 +259,8 @@ impl ShardIo {
         self.shard.hang_up(id, end.reason());
     }
 
-    /// Copies the bytes that wait longest out of their receive buffers, so that the kernel has some
-    /// free.
+    /// Copies the bytes that will wait longest out of their receive buffers, to free some for the
+    /// kernel.
     #[cold]
     fn free_buffers(&mut self) {
         let listed: Vec<ConnectionId> = self.inbox.last_first().take(SEARCHED_MAX).collect();
@@ -281,7 +280,7 @@ impl ShardIo {
         }
     }
 
-    /// Drops received bytes whose session is over, and gives their buffers back.
+    /// Discards the pending input of an ended session, and releases its buffers.
     pub(super) fn forget_waiting(&mut self, id: ConnectionId) {
         while let Some(socket) = self.sockets.get(id)
             && let Some(part) = socket.waiting.next(&mut self.inbox)
@@ -297,7 +296,7 @@ impl ShardIo {
         }
     }
 
-    /// Takes no more bytes from a connection whose publisher is paused.
+    /// Stops receiving from a connection whose publisher is paused.
     pub(super) fn pause_reading(&mut self, id: ConnectionId) {
         if let Some(socket) = self.sockets.get(id) {
             socket.wants_bytes = false;
@@ -321,11 +320,11 @@ impl ShardIo {
         }
     }
 
-    /// Arms as many receives as there are free buffers. More would fail.
+    /// Arms as many receives as there are free buffers. Any more would fail.
     pub(super) fn rearm_receives(&mut self) {
         self.driver.take_back_shared();
         if !self.late.is_empty() {
-            // These events hold buffers, too.
+            // Deferred events hold buffers too, so the free count would be wrong.
             return;
         }
         let free = usize::from(BUFFERS) - self.inbox.lent();
@@ -354,8 +353,8 @@ impl ShardIo {
         });
     }
 
-    /// A receive is not armed any more. With `found_none`, bytes have come and there was no buffer
-    /// for them.
+    /// Handles a receive that is no longer armed. `found_none` means that bytes arrived but no
+    /// buffer was free.
     fn receive_ended(&mut self, id: ConnectionId, found_none: bool) {
         let turn = self.pulse.turns;
         let Some(socket) = self.sockets.get(id) else {
@@ -369,7 +368,7 @@ impl ShardIo {
         }
     }
 
-    /// Has a receive armed again, unless bytes of the connection still wait.
+    /// Schedules a receive to be rearmed, unless the connection still has pending input.
     pub(super) fn receive_again(&mut self, id: ConnectionId) {
         let turn = self.pulse.turns;
         match self.sockets.get(id) {
@@ -379,7 +378,7 @@ impl ShardIo {
         }
     }
 
-    /// No more bytes come from the socket. The session learns it after all bytes that have come.
+    /// Queues the end of a socket, which the session sees after all bytes received so far.
     fn socket_ended(&mut self, id: ConnectionId, end: SocketEnd) {
         let Some(socket) = self.sockets.get(id) else {
             return;
@@ -393,19 +392,19 @@ impl ShardIo {
     }
 }
 
-/// Gives the kernel the buffer of received bytes back, if they are still in it.
+/// Returns the receive buffer to the kernel, if the bytes are still in one.
 fn give_back(received: Received, driver: &mut Driver) {
     if let Received::Lent(lent) = received {
         driver.give_back(lent);
     }
 }
 
-/// Whether the peer of a connection has logged in.
+/// Whether a connection's peer has authenticated.
 fn is_known(shard: &Shard, id: ConnectionId) -> bool {
     shard.endpoint(id).is_some_and(Endpoint::is_known)
 }
 
-/// Why a connection is closed whose stream has ended. The log says what was wrong.
+/// The close reason for a connection whose decoded stream has ended. Logs any error.
 fn reason_of(end: StreamEnd, id: ConnectionId, shard: &mut Shard) -> CloseReason {
     let (level, text) = match end {
         StreamEnd::Closed => return CloseReason::ClientClosed,
@@ -413,7 +412,7 @@ fn reason_of(end: StreamEnd, id: ConnectionId, shard: &mut Shard) -> CloseReason
         StreamEnd::Malformed(text) => (Level::Error, format!("read error: {text}")),
     };
     shard.note(id, level, &text);
-    // Some TLS libraries leave with an alert.
+    // Some TLS libraries send an alert on a normal close.
     let reason = Reason::new(Outcome::Disconnected, "invalid_frame");
     let failure = Failure::new(
         reason.expected_if(level == Level::Debug),
@@ -423,7 +422,7 @@ fn reason_of(end: StreamEnd, id: ConnectionId, shard: &mut Shard) -> CloseReason
     CloseReason::ReadError
 }
 
-/// A session behind the stages of its connection.
+/// Adapts a session to receive the output of its connection's stages.
 struct Session<'a> {
     shard: &'a mut Shard,
     id: ConnectionId,

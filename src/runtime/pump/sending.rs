@@ -1,10 +1,14 @@
-//! From the shard's outboxes and lanes to sockets and other shards. *Hot path.*
+//! The send path, from the shard's outboxes and lanes to sockets and other shards. *Hot path.*
+//!
+//! A *load* is the data of one send: an outbox batch, possibly transformed by the connection's
+//! stages.
 //!
 //! Invariants
-//! - Parcels leave before sends: an answer must not arrive before what it is based on.
-//! - At most one load of a connection is in flight, so staged loads leave in the order of sealing.
-//! - A turn deflates short batches only, until the codec's budget is spent. Then the connections
-//!   that have spent it wait for the next turn, and the batches of the others leave uncompressed.
+//! - Parcels are pushed before sends, so that a response never arrives before what it depends on.
+//! - At most one load per connection is in flight, so staged loads are sent in the order in which
+//!   they were sealed.
+//! - A turn deflates only short batches, until the codec's budget is spent. The connections that
+//!   spent it then wait for the next turn, and the others' batches are sent uncompressed.
 #![allow(unsafe_code)]
 
 use super::shard_io::{ShardIo, socket_of};
@@ -16,35 +20,36 @@ use trunkline_base::log::Level;
 use trunkline_routing::router::SendBatch;
 use trunkline_shards::session::close::CloseReason;
 
-/// Up to this size, a load is sent through the ring, with one system call for all loads of a turn.
-/// A larger load is sent at once, while it is in the cache.
+/// Maximum size of a load that is sent through the ring, where one system call covers all loads of
+/// a turn. A larger load is sent immediately, while it is still in the CPU cache.
 const RING_SEND_MAX: usize = 8 * 1024;
-/// So few loads are not sent through the ring either. It would report them, and the shard would run
-/// another turn for the reports before it sleeps.
+/// Up to this many loads per turn bypass the ring too. Otherwise their completions would cost the
+/// shard another turn before it sleeps.
 const FEW_LOADS: usize = 4;
-/// Emptied buffers for staged loads that a shard keeps, and how large they may be.
+/// Maximum number of buffers for staged loads that a shard keeps for reuse. `SPARE_BYTES_MAX`
+/// limits the size of each.
 const SPARE: usize = 16;
 const SPARE_BYTES_MAX: usize = 256 * 1024;
 
-/// What a shard keeps for staged loads between two turns.
+/// The state for staged loads that persists between turns.
 #[derive(Debug, Default)]
 pub(super) struct Staging {
-    /// Emptied buffers.
+    /// Empty buffers for reuse.
     spare: Vec<Vec<u8>>,
-    /// Connections that wait for the next turn's budget for deflating.
+    /// Connections that wait for the next turn's deflate budget.
     pub(super) next_turn: Vec<ConnectionId>,
 }
 
 impl ShardIo {
-    /// Pushes parcels and sends outboxes in the middle of a turn if they are large: they are still
-    /// in the cache.
+    /// Pushes large parcels and sends large outboxes in the middle of a turn, while they are still
+    /// in the CPU cache.
     #[inline]
     pub(super) fn flush_heavy(&mut self) {
         if self.shard.has_heavy_parcel() {
             self.push_parcels();
         }
         while let Some(id) = self.shard.next_heavy() {
-            // Before each send: what it says may be based on an announcement in a parcel.
+            // Push before each send, because its content may depend on an announcement in a parcel.
             self.push_parcels();
             if !self.shard.may_send() {
                 break;
@@ -60,8 +65,8 @@ impl ShardIo {
         self.bells.wake(woken, self.shard.unhurried());
     }
 
-    /// Pushes all parcels, then sends outboxes. A shard that lingers after the turn enters the
-    /// kernel with what is in the ring, so the ring costs it nothing.
+    /// Pushes all parcels, then sends the outboxes. If the shard `lingers` after this turn, it
+    /// enters the kernel anyway, so sending through the ring is free.
     pub(super) fn flush(&mut self, lingers: bool) {
         self.push_parcels();
         if !self.shard.may_send() {
@@ -95,7 +100,7 @@ impl ShardIo {
         self.send_load(id, Load::Plain(batch), may_defer);
     }
 
-    /// The same for a connection with stages. They may have something to send without a batch.
+    /// Like `send`, for a connection with stages. They may have bytes to send even without a batch.
     pub(super) fn send_staged(&mut self, id: ConnectionId, may_defer: bool) {
         let Some(socket) = self.sockets.get(id) else {
             return;
@@ -128,7 +133,7 @@ impl ShardIo {
         };
         self.moved += batch.len();
         let mut bytes = self.staging.spare.pop().unwrap_or_default();
-        // A small batch is copied: as one slice it can go through the ring.
+        // A small batch is copied instead, so that it is one slice and can go through the ring.
         if batch.len() > RING_SEND_MAX && stages.write_head(batch.len(), &self.codec, &mut bytes) {
             return self.send_load(id, Load::Framed { head: bytes, batch }, may_defer);
         }
@@ -144,13 +149,14 @@ impl ShardIo {
         let batch = Some(batch);
         let load = Load::Staged { bytes, batch };
         if load.len() == 0 {
-            // The stream has ended: nothing that the session still writes can be sent.
+            // The stream has ended, so nothing more that the session writes can be sent.
             return self.finished(id, load);
         }
         self.send_load(id, load, may_defer);
     }
 
-    /// Sends a load: through a ring if it is small and `may_defer` allows it, otherwise at once.
+    /// Sends a load: through the ring if it is small and `may_defer` is set, and immediately
+    /// otherwise.
     #[inline]
     fn send_load(&mut self, id: ConnectionId, load: Load, may_defer: bool) {
         self.pulse.sends += 1;
@@ -182,7 +188,7 @@ impl ShardIo {
         }
     }
 
-    /// Sends what the socket takes right now, and waits for room for the rest.
+    /// Sends as much as the socket accepts now, and waits for writability to send the rest.
     fn send_now(&mut self, id: ConnectionId, mut load: Load, skip: usize) {
         let socket = socket_of(&mut self.sockets, id);
         let Ok(sent) = socket.send_now(&load, skip) else {
@@ -207,7 +213,7 @@ impl ShardIo {
         self.shard.batch_delayed();
     }
 
-    /// A socket has room again.
+    /// Continues a partial send once the socket is writable.
     pub(super) fn send_rest(&mut self, id: ConnectionId) {
         let Some(socket) = self.sockets.get(id) else {
             return;
@@ -218,13 +224,13 @@ impl ShardIo {
         if self.shard.charge_rest(id) {
             self.send_now(id, in_flight.load, in_flight.sent);
         } else {
-            // The driver reports it again in the next turn.
+            // Out of budget. The driver reports the socket as writable again in the next turn.
             socket.in_flight = Some(in_flight);
             self.driver.watch_writable(socket.descriptor(), id);
         }
     }
 
-    /// Tells a link how far its bytes have come.
+    /// Reports the state of the kernel's send queue to a link.
     pub(super) fn measure_send_queue(&mut self, id: ConnectionId) {
         let socket = self.sockets.get(id);
         if let Some(queue) = socket.and_then(|socket| send_queue::of(socket.descriptor())) {
@@ -232,7 +238,7 @@ impl ShardIo {
         }
     }
 
-    /// A send through the ring has completed.
+    /// Handles the completion of a send through the ring.
     pub(super) fn sent(&mut self, id: ConnectionId, result: Result<usize, Errno>) {
         let Some(InFlight { load, sent, .. }) = self.socket(id).in_flight.take() else {
             unreachable!("a load is in flight until its send has completed");
@@ -251,7 +257,7 @@ impl ShardIo {
         }
     }
 
-    /// A load has been sent, or never will be.
+    /// Releases a load that has been sent or abandoned.
     #[inline]
     fn finished(&mut self, id: ConnectionId, load: Load) {
         match load {
@@ -281,7 +287,7 @@ impl ShardIo {
         self.socket(id).transport.is_broken = true;
         self.finished(id, load);
         if self.shard.is_rate_limited(id) {
-            // What has arrived can still be read. The session ends behind that.
+            // Bytes that have already arrived can still be read. The session ends after them.
             return self.socket(id).transport.shut_down();
         }
         self.shard.hang_up(id, CloseReason::WriteError);

@@ -1,7 +1,7 @@
-//! A shard with its driver and its sockets: what every step of a turn works on. *Hot path.*
+//! A shard with its driver and sockets: the state that every step of a turn works on. *Hot path.*
 //!
-//! Connections begin here. The files `handshakes`, `receiving`, `sending` and `closing` go on with
-//! them.
+//! Connections start here. `handshakes`, `receiving`, `sending` and `closing` handle the rest of
+//! their lifecycle.
 
 use super::closing::Closing;
 use super::handshakes::Handshakes;
@@ -28,7 +28,7 @@ use trunkline_protocols::wire::stages::Stages;
 use trunkline_protocols::wire::websocket::codec::Codec;
 use trunkline_shards::shard::Shard;
 
-/// The input and output of one shard.
+/// One shard and its I/O state.
 #[derive(Debug)]
 pub(super) struct ShardIo {
     pub(super) shard: Shard,
@@ -38,23 +38,24 @@ pub(super) struct ShardIo {
     /// The time of this turn.
     pub(super) now: Now,
     pub(super) sockets: Sockets,
-    /// Which connections have received bytes that wait for their sessions.
+    /// The connections whose received bytes are waiting for their sessions.
     pub(super) inbox: Inbox,
     pub(super) unarmed: Unarmed,
-    /// What peers have sent since the drain of the lanes began. It is handled after the drain.
+    /// Input from peers that was reaped after the current drain began. It is handled after the
+    /// drain.
     pub(super) late: Vec<Event>,
     pub(super) handshakes: Handshakes,
-    /// Connections whose stages have something to send by themselves, or had to wait with a batch.
+    /// Connections whose stages have bytes of their own to send, or whose batch was delayed.
     pub(super) stages_to_send: Vec<ConnectionId>,
     pub(super) staging: Staging,
-    /// Of all WebSocket connections.
+    /// Shared by all WebSocket connections.
     pub(super) codec: Codec,
     pub(super) closing: Closing,
     pub(super) pulse: Pulse,
     pub(super) activity: Activity,
-    /// With `placement: pack`.
+    /// Set with `placement: pack`.
     pub(super) balance: Option<Balance>,
-    /// Bytes received and sent since the shard last had nothing to do.
+    /// Bytes received and sent since the shard was last idle.
     pub(super) moved: usize,
     pub(super) log: Vec<Record>,
     pub(super) is_stopping: bool,
@@ -114,20 +115,21 @@ impl ShardIo {
         self.stages_to_send.append(&mut self.staging.next_turn);
     }
 
-    /// Has the shard's doorbell wake the driver.
+    /// Registers the shard's doorbell with the driver.
     pub(super) fn listen_to_bell(&mut self) {
         self.driver.listen(self.bells.eventfd(self.id()));
     }
 
-    /// Takes in what the other shards have pushed by now. The budget may end it; then the next turn
-    /// goes on.
+    /// Processes what the other shards have pushed so far. If the budget runs out, the next turn
+    /// continues.
     pub(super) fn drain_lanes(&mut self) {
-        // Not the turn's time: what has caused the reaped bytes must be drained before them, and
-        // some of it may have been pushed since the turn began.
+        // Read the clock instead of using the turn's time: whatever caused the reaped bytes must be
+        // drained before them, and may have been pushed after the turn began.
         let clock = self.clock;
         self.shard.begin_drain(|| clock.now());
-        // The shard's time is no earlier than its input. Otherwise a process that was paused since
-        // the turn began would serve the requests of that pause under a lease that has ended.
+        // The shard's time must be no earlier than its input. Otherwise, a process that was
+        // suspended after the turn began would serve requests from that pause under an expired
+        // lease.
         self.now = clock.now();
         self.shard.set_now(self.now);
         if let Some(wall) = clock.stepped(self.shard.wall_clock(), self.now) {
@@ -138,7 +140,8 @@ impl ShardIo {
         }
     }
 
-    /// Each shard notices a step by itself, and the first shard logs it.
+    /// Handles a step of the system clock. Each shard detects it independently, and the first shard
+    /// logs it.
     #[cold]
     fn follow_clock(&mut self, wall: WallClock) {
         let before = self.shard.wall_clock();
@@ -156,8 +159,8 @@ impl ShardIo {
         }
     }
 
-    /// Puts off what peers have sent until an unfinished drain is over: it is later than what that
-    /// drain has to bring.
+    /// Defers input from peers until an unfinished drain completes, because it is later than that
+    /// drain's parcels.
     pub(super) fn put_off_late(&mut self, events: &mut Vec<Event>) {
         if self.shard.puts_off_bytes() {
             self.late.extend(events.extract_if(.., Event::is_of_peer));
@@ -167,7 +170,7 @@ impl ShardIo {
         }
     }
 
-    /// Does what is due.
+    /// Runs the timers and chores that are due.
     pub(super) fn run_timers(&mut self) {
         let deadline = self.shard.deadline();
         if deadline.is_some_and(|deadline| deadline <= self.now) {
@@ -176,28 +179,29 @@ impl ShardIo {
         }
     }
 
-    /// Whether there is work that the next turn can go on with at once.
+    /// Whether the next turn has work that it can start immediately.
     pub(super) fn has_more_work(&self) -> bool {
         let can_go_on = self.wants_room() && !self.shard.is_congested();
-        // After the last flush, the end of a connection may have let a paused publisher go on.
+        // A connection that closed after the last flush may have resumed a paused publisher.
         let has_staged = !self.stages_to_send.is_empty() || !self.staging.next_turn.is_empty();
         let can_send = self.shard.has_output() || has_staged;
         let has_output = can_send && self.shard.may_send() || self.shard.has_effects();
-        // A parcel that is owed rings the bell when it comes.
+        // No need to poll for an owed parcel, because it rings the doorbell when it arrives.
         let has_late = !self.late.is_empty() && !self.shard.puts_off_bytes();
         let is_draining = self.shard.is_draining() || has_late;
-        // No new bytes would wake the shard for receives that this turn has put off.
+        // Receives that this turn left unarmed cannot wake the shard, so another turn must arm
+        // them.
         let has_buffers = self.late.is_empty() && self.inbox.lent() < usize::from(BUFFERS);
         let can_rearm = !self.unarmed.is_empty() && has_buffers;
         can_go_on || has_output || is_draining || can_rearm || self.closing.has_more()
     }
 
-    /// Whether some work waits for room on the lanes.
+    /// Whether there is work that needs free space on the lanes.
     pub(super) fn wants_room(&self) -> bool {
         !self.inbox.is_empty() || self.shard.has_chores()
     }
 
-    /// Begins a connection that has been accepted.
+    /// Starts an accepted connection.
     pub(super) fn adopt(&mut self, arrival: Arrival) {
         if self.is_stopping {
             self.bells.count_departure(self.id());
@@ -262,7 +266,7 @@ impl ShardIo {
     }
 }
 
-/// The same, while other fields are borrowed.
+/// Like `ShardIo::socket`, for use while other fields are borrowed.
 #[inline]
 pub(super) fn socket_of(sockets: &mut Sockets, id: ConnectionId) -> &mut Socket {
     match sockets.get(id) {

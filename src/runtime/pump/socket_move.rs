@@ -1,10 +1,9 @@
-//! Connections that move to another shard, and those that come. *Per move.*
+//! Migrates sockets between shards. *Per migration.*
 //!
-//! `shard::connection_move` says how messages keep their order meanwhile. Here, the socket moves:
-//! nothing is received any more, the last send completes, and what the session has not read goes
-//! along.
+//! `shard::connection_move` explains how messages keep their order meanwhile. This file moves the
+//! socket: receiving stops, the last send completes, and any unread input goes along.
 //!
-//! Invariant: nothing is read for a connection before everything that belongs to it has come.
+//! Invariant: no input is processed for a connection until all of its state has arrived.
 
 use super::shard_io::ShardIo;
 use crate::directive::{Directive, MoveReply, MoveRequest};
@@ -19,18 +18,19 @@ use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_shards::session::session_move::Immovable;
 use trunkline_shards::shard::connection_move::MovedSession;
 
-/// A connection that is busy for so long stays. Its client waits meanwhile.
+/// A migration is abandoned if the connection stays busy for this long. Its client is stalled in
+/// the meantime.
 const WAIT_MAX: Duration = Duration::from_millis(250);
-/// The same if the move is only for the sake of the load.
+/// The same limit for a migration that only balances load.
 const RELIEF_WAIT_MAX: Duration = Duration::from_millis(5);
 
-/// Connections between this shard and others.
+/// The connections migrating to or from this shard.
 #[derive(Debug, Default)]
 pub(super) struct Moving {
     leaving: Vec<Leaving>,
-    /// Connections that wait until this shard has the settings of their sessions.
+    /// Arrived connections that wait until this shard has their sessions' newer settings.
     early: Vec<MovedConnection>,
-    /// Directives that found the mailbox of their shard full, oldest first.
+    /// Directives whose target shard's mailbox was full, oldest first.
     unsent: VecDeque<(ShardId, Directive)>,
 }
 
@@ -39,12 +39,12 @@ pub(super) struct Moving {
 struct Leaving {
     id: ConnectionId,
     to: ShardId,
-    /// When it stays after all.
+    /// When the migration is abandoned.
     until: Now,
     reply: MoveReply,
 }
 
-/// A connection on its way to another shard.
+/// A connection in transit to another shard.
 #[derive(Debug)]
 pub struct MovedConnection {
     session: Box<MovedSession>,
@@ -59,17 +59,17 @@ impl Moving {
         !self.leaving.is_empty()
     }
 
-    /// Whether the next turn can go on at once.
+    /// Whether there are unsent directives for the next turn to retry.
     pub(super) fn has_more(&self) -> bool {
         !self.unsent.is_empty()
     }
 
-    /// When a connection that could not leave stays.
+    /// The earliest time at which a pending migration is abandoned.
     pub(super) fn deadline(&self) -> Option<Now> {
         self.leaving.iter().map(|leaving| leaving.until).min()
     }
 
-    /// Begins to move a connection to another shard.
+    /// Starts migrating a connection to another shard.
     pub(super) fn begin(&mut self, io: &mut ShardIo, request: MoveRequest) {
         let MoveRequest { mover, to, reply } = request;
         match io.shard.find_movable(mover, to) {
@@ -78,8 +78,8 @@ impl Moving {
         }
     }
 
-    /// Moves connections away because of the shard's load. A connection stays if it cannot move
-    /// now, or if it would make the turn long.
+    /// Migrates connections to balance load. Skips any that cannot move now, or that would make the
+    /// turn too long.
     pub(super) fn relieve(&mut self, io: &mut ShardIo, moves: Vec<(ConnectionId, ShardId)>) {
         let mut left = MOVED_SUBSCRIPTIONS_MAX;
         for (id, to) in moves {
@@ -115,7 +115,8 @@ impl Moving {
         });
     }
 
-    /// Hands over the connections that can leave now. To be called between parcels and sends.
+    /// Hands over the connections that can leave now. Must be called after pushing parcels and
+    /// before sends.
     #[cold]
     pub(super) fn hand_over(&mut self, io: &mut ShardIo) {
         for leaving in std::mem::take(&mut self.leaving) {
@@ -137,14 +138,14 @@ impl Moving {
         }
     }
 
-    /// Sends a directive to another shard, behind earlier ones.
+    /// Sends a directive to another shard, after any earlier unsent ones.
     pub(super) fn post(&mut self, io: &ShardIo, to: ShardId, directive: Directive) {
         self.unsent.push_back((to, directive));
         self.send_mail(&io.bells, io.is_stopping);
     }
 
-    /// Sends the directives that other shards had no room for. If this shard is stopping, so are
-    /// the others, and directives that they do not take are dropped.
+    /// Sends the queued directives until a mailbox is full. If this shard is stopping, so are the
+    /// others, and undeliverable directives are dropped.
     pub(super) fn send_mail(&mut self, bells: &Doorbells, is_stopping: bool) {
         while let Some((to, directive)) = self.unsent.pop_front() {
             if let Some(directive) = bells.tell(to, directive)
@@ -156,7 +157,7 @@ impl Moving {
         }
     }
 
-    /// Takes in a connection of another shard.
+    /// Adopts a connection from another shard.
     pub(super) fn take_over(&mut self, io: &mut ShardIo, connection: MovedConnection) {
         if io.is_stopping {
             if connection.transport.is_counted {
@@ -190,7 +191,7 @@ impl Moving {
         }
     }
 
-    /// Takes in the connections that had newer settings than this shard.
+    /// Retries the connections that had newer settings than this shard.
     pub(super) fn take_over_early(&mut self, io: &mut ShardIo) {
         for connection in std::mem::take(&mut self.early) {
             self.take_over(io, connection);
@@ -198,7 +199,7 @@ impl Moving {
     }
 }
 
-/// Takes a connection away from this shard.
+/// Detaches a connection from this shard.
 fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnection, Immovable> {
     let socket = io.sockets.get(id).ok_or(Immovable::NoSuchClient)?;
     if socket.closing.is_some() {
@@ -209,7 +210,7 @@ fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnec
     }
     let session = io.shard.depart(id, to)?;
     let mut unread = std::mem::take(&mut socket.waiting);
-    // Receive buffers stay on this shard.
+    // Copy the unread bytes, because receive buffers stay on this shard.
     while let Some((index, lent)) = unread.take_last_lent(&mut io.inbox) {
         let bytes = io.driver.bytes(&lent).to_vec();
         unread.put_copied(index, bytes, &mut io.inbox);
@@ -228,7 +229,7 @@ fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnec
     })
 }
 
-/// A connection has come with everything that belongs to it.
+/// Resumes reading once all of a migrated connection's state has arrived.
 pub(super) fn arrived(io: &mut ShardIo, id: ConnectionId) {
     if let Some(socket) = io.sockets.get(id) {
         socket.is_arriving = false;

@@ -1,4 +1,4 @@
-//! The work of a shard on the disk: the files of streams, and the batches of its WAL. *Hot path.*
+//! A shard's disk I/O: stream files, and the batches of its WAL. *Hot path.*
 
 use super::Pump;
 use rustix::io::Errno;
@@ -10,7 +10,7 @@ use trunkline_jetstream::file_work::FileWork;
 use trunkline_log::FileError;
 use trunkline_wal::{Chore, ChoreId, Write};
 
-/// The store as one shard uses it.
+/// One shard's handles to the store.
 #[derive(Debug)]
 pub(super) struct Store {
     wal: WalWriter,
@@ -42,7 +42,7 @@ impl Pump {
         self.show_wal();
     }
 
-    /// Writes a batch on the ring, or has a thread do it.
+    /// Writes a WAL batch through the ring, or on a worker thread.
     pub(super) fn begin_write(&mut self, write: Write) {
         let wal = &mut existing(&mut self.store).wal;
         if write.file.is_early_log() {
@@ -57,8 +57,8 @@ impl Pump {
         self.idle.await_disk();
     }
 
-    /// Waits briefly for a write to the early log. If that is done in time, the streams release
-    /// their acks at once, so that these leave in this turn.
+    /// Writes to the early log, and waits briefly for the result. If it completes in time, the
+    /// streams release their acks at once, so that they are sent in this turn.
     fn write_early(&mut self, write: Write) {
         let started = self.io.clock.now();
         let done = existing(&mut self.store).wal.write_early(write);
@@ -72,7 +72,7 @@ impl Pump {
         }
     }
 
-    /// A write on the ring has completed.
+    /// Handles the completion of a write through the ring.
     pub(super) fn ring_has_written(&mut self, result: Result<usize, Errno>) {
         let write = self.io.driver.ring().and_then(|ring| ring.take_write());
         let write = write.expect("the ring keeps a batch until its write has completed");
@@ -83,7 +83,7 @@ impl Pump {
         }
     }
 
-    /// Takes a result from a thread of the store.
+    /// Handles a result from a store thread.
     pub(super) fn take_stored(&mut self, done: Done) {
         match done {
             Done::Files(works) => {

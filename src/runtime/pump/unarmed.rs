@@ -1,19 +1,19 @@
-//! The order in which receives are armed again. *Hot path.*
+//! The order in which receives are rearmed. *Hot path.*
 
 use std::collections::VecDeque;
 use trunkline_base::ids::ConnectionId;
 
-/// Connections whose receives have ended and have to be armed again.
+/// Connections whose receives have ended and must be rearmed.
 ///
-/// The first one that is armed may use up all buffers. So connections that found none go first:
-/// each waits for one flooding connection at most, however many there are.
+/// The first one to be armed may use up all buffers. So connections that found no buffer go first:
+/// each waits for at most one flooding connection, however many there are.
 #[derive(Debug, Default)]
 pub(super) struct Unarmed {
-    /// They have bytes and found no buffer for them.
+    /// Connections that have bytes but found no buffer.
     starved: VecDeque<ConnectionId>,
-    /// They received something when they were last armed.
+    /// Connections that received something when they were last armed.
     served: VecDeque<ConnectionId>,
-    /// The same, in this turn. They are not armed again before the next turn.
+    /// Connections that received something in this turn. They are not rearmed until the next.
     served_now: Vec<ConnectionId>,
 }
 
@@ -35,7 +35,8 @@ impl Unarmed {
         self.starved.is_empty() && self.served.is_empty() && self.served_now.is_empty()
     }
 
-    /// Arms a receive for each of the `free` buffers. `arm` gives whether a connection needed it.
+    /// Arms up to `free` receives, one per free buffer. `arm` returns whether the connection needed
+    /// one.
     pub(super) fn arm(&mut self, free: usize, mut arm: impl FnMut(ConnectionId) -> bool) {
         let mut free = free;
         while free > 0

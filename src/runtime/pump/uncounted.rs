@@ -1,4 +1,4 @@
-//! Connections that are no clients, so that the acceptor does not count them. *Control path.*
+//! Connections that are not clients, and so are not counted by the acceptor. *Control path.*
 
 use super::shard_io::ShardIo;
 use crate::directive::NewLink;
@@ -10,7 +10,7 @@ use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_protocols::wire::s2::S2;
 use trunkline_shards::shard::Shard;
 
-/// Takes in the server's own connection.
+/// Adopts the server's own connection.
 pub(super) fn host(io: &mut ShardIo, socket: OwnedFd, account: AccountId) {
     if !io.is_stopping {
         let id = io.shard.host(account);
@@ -18,7 +18,7 @@ pub(super) fn host(io: &mut ShardIo, socket: OwnedFd, account: AccountId) {
     }
 }
 
-/// Takes in a link to another server.
+/// Adopts a link to another server.
 pub(super) fn link<Facts>(
     io: &mut ShardIo,
     link: NewLink<Facts>,
@@ -33,13 +33,13 @@ pub(super) fn link<Facts>(
     transport.is_link = true;
     begin(io, id, transport);
     if !link.opened.is_empty() {
-        // These bytes may have come after the drain of this turn.
+        // Drain first, because these bytes may have arrived after this turn's drain.
         io.drain_lanes();
         io.read_next(id, Part::Opened(Kept::new(link.opened)));
     }
 }
 
-/// A leaf node has logged in as a client, and is a link now.
+/// Turns a client connection into a link, after it logged in as a leaf node.
 pub(super) fn relink(io: &mut ShardIo, id: ConnectionId) {
     let Some(socket) = io.sockets.get(id) else {
         return;
@@ -51,7 +51,8 @@ pub(super) fn relink(io: &mut ShardIo, id: ConnectionId) {
     io.resume_reading(id);
 }
 
-/// A leaf node has agreed on S2. It sends nothing more until the greeting, which is framed.
+/// Enables S2 framing for a leaf node that negotiated it. The leaf node sends nothing more until it
+/// gets the greeting, which is framed.
 pub(super) fn frame(io: &mut ShardIo, id: ConnectionId, compresses: bool) {
     if let Some(socket) = io.sockets.get(id) {
         let stages = socket.transport.stages.get_or_insert_default();

@@ -1,4 +1,4 @@
-//! What a submission is for, and what its completion means. *Hot path.*
+//! Encodes the user data of submissions, and turns completions into events. *Hot path.*
 #![allow(unsafe_code)]
 
 use crate::driver::Event;
@@ -20,14 +20,15 @@ pub(super) enum RingOperation {
     Write = 7,
 }
 
-/// What a submission is for. The completion has it, too.
+/// Packs the operation (4 bits), slot (28 bits) and reuse counter (32 bits). The completion returns
+/// the same value.
 pub(super) fn user_data(kind: RingOperation, id: ConnectionId) -> u64 {
     let slot = id.slot.0;
     assert!(slot < 1 << 28, "connections are limited far below 2^28");
     (kind as u64) << 60 | u64::from(slot) << 32 | u64::from(id.reuse)
 }
 
-/// The event that a completion stands for, if there is one.
+/// Converts a completion into an event, if it has one.
 pub(super) fn event(buffers: &Buffers, entry: &cqueue::Entry) -> Option<Event> {
     let data = entry.user_data();
     let slot = Slot((data >> 32) as u32 & ((1 << 28) - 1));

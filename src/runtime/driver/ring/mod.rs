@@ -1,19 +1,18 @@
-//! The io_uring of a shard: multishot accepts and receives, sends, and writes of the WAL.
-//! *Hot path.*
+//! A shard's io_uring: multishot accepts and receives, sends, and WAL writes. *Hot path.*
 //!
-//! It is set up for one thread (`SINGLE_ISSUER | DEFER_TASKRUN | COOP_TASKRUN`): the kernel
-//! completes work only when this thread asks. An idle thread sleeps in the ring, which also watches
-//! the shard's doorbell.
+//! The ring is set up for a single thread (`SINGLE_ISSUER | DEFER_TASKRUN | COOP_TASKRUN`), so the
+//! kernel runs completion work only when this thread enters it. An idle thread sleeps in the ring,
+//! which also polls the shard's doorbell.
 //!
 //! Invariants
-//! - Submissions reach the kernel in order, however many there are. Those that it refuses for want
-//!   of memory are offered again.
-//! - A descriptor that a queued submission names stays open until the kernel has taken the
-//!   submission ([`Ring::close`]). The number of a closed descriptor may be that of another file by
+//! - Submissions reach the kernel in order, however many there are. Those that it rejects for lack
+//!   of memory are resubmitted.
+//! - A descriptor that a queued submission refers to stays open until the kernel has consumed the
+//!   submission ([`Ring::close`]). Otherwise its number could have been reused for another file by
 //!   then.
 //!
-//! Why `unsafe`: submissions name memory and descriptors that the kernel uses later. What it buys:
-//! an unbatched round trip costs 2 system calls; through glommio's sockets it costs 10.
+//! Why `unsafe`: submissions refer to memory and descriptors that the kernel uses later. In return,
+//! an unbatched round trip costs 2 system calls, compared with 10 through glommio's sockets.
 #![allow(unsafe_code)]
 
 mod completions;
@@ -36,50 +35,49 @@ use trunkline_wal::Write;
 
 const SUBMISSIONS: u32 = 1024;
 const COMPLETIONS: u32 = 16 * 1024;
-/// Completions that one turn takes.
+/// Maximum number of completions reaped per turn.
 const REAPED_MAX: usize = 1024;
-/// How long an idle shard waits before it asks again a kernel that had no memory for what is
-/// queued.
+/// How long an idle shard waits before resubmitting after the kernel ran out of memory.
 const REFUSED_REST: Duration = Duration::from_millis(1);
 /// `IORING_ENTER_GETEVENTS`: run deferred work.
 const GET_EVENTS: u32 = 1;
 
-/// The io_uring.
 pub(crate) struct Ring {
     uring: IoUring,
     /// Flags for entering the kernel to sleep.
     sleep_flags: EnterFlags,
-    /// The kernel's flag for deferred work is up, but there was no work. The kernel queues work
-    /// first and raises the flag afterwards. If this thread takes the work in between, the flag
-    /// stays up until there is work again.
+    /// Whether the kernel's flag for deferred work is set although there is no work. The kernel
+    /// queues work before it sets the flag. If this thread takes the work in between, the flag
+    /// stays set until there is work again.
     is_flag_stale: bool,
-    /// Submissions that did not fit into the queue, in order.
+    /// Submissions that did not fit into the submission queue, in order.
     overflow: VecDeque<Entry>,
-    /// Why the kernel refused submissions when it was last asked.
+    /// The error with which the kernel rejected the last submission attempt, if it did.
     refusal: Option<Errno>,
-    /// An error from a place that cannot return it. The next turn does.
+    /// A deferred error, which the next turn returns.
     failure: Option<io::Error>,
     /// Descriptors to be closed once nothing is queued.
     parting: Vec<OwnedFd>,
-    /// Sends whose completions have not been reaped.
+    /// The number of sends whose completions have not been reaped.
     sending: usize,
-    /// The batch that the kernel is writing. It may read that after the end of the ring, too.
+    /// The batch that the kernel is writing. It is never dropped in flight, because the kernel may
+    /// read it even after the ring is closed.
     writing: Option<ManuallyDrop<Write>>,
-    /// That batch, from its completion until the pump takes it.
+    /// The written batch, from its completion until the pump takes it.
     written: Option<Write>,
 }
 
 impl Ring {
-    /// A ring, and the buffers that it receives into. The ring must be dropped first.
+    /// Creates a ring and its receive buffers. The ring must be dropped first.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If the kernel rejects either.
     pub(super) fn new() -> io::Result<(Ring, Buffers)> {
         let uring = builder().build(SUBMISSIONS)?;
         let buffers = Buffers::register(&uring)?;
         let mut sleep_flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
-        // Since Linux 6.15 a thread can say that it does not wait for a disk. Without that, idle
-        // shards look like a machine that waits for its disks (`iowait`, `/proc/pressure/io`).
+        // Since Linux 6.15, a thread can declare that it is not waiting for a disk. Without that,
+        // idle shards make the machine look I/O-bound (`iowait`, `/proc/pressure/io`).
         if uring.params().is_feature_no_iowait() {
             sleep_flags |= EnterFlags::NO_IOWAIT;
         }
@@ -95,22 +93,22 @@ impl Ring {
             writing: None,
             written: None,
         };
-        // A filter may refuse this call alone.
+        // A system call filter may block `io_uring_enter` alone, so test it now.
         ring.enter(0)?;
         Ok((ring, buffers))
     }
 
-    /// Fails unless so many more bytes may be locked. They are free again at once, unlike those of
-    /// a ring that is closed.
+    /// Checks that `BYTES` more bytes can be locked. They are released immediately, unlike those of
+    /// a closed ring.
     pub(crate) fn try_locking<const BYTES: usize>(&self) -> io::Result<()> {
-        // Not on the heap, where the kernel may count a whole huge page for it.
+        // Use the stack: on the heap, the kernel may charge a whole huge page for it.
         let mut memory = [1u8; BYTES];
         let buffer = libc::iovec {
             iov_base: memory.as_mut_ptr().cast(),
             iov_len: BYTES,
         };
         let submitter = self.uring.submitter();
-        // SAFETY: no submission names a registered buffer, so the kernel never uses the memory.
+        // SAFETY: no submission refers to a registered buffer, so the kernel never uses the memory.
         unsafe { submitter.register_buffers(&[buffer]) }?;
         submitter.unregister_buffers()
     }
@@ -125,32 +123,33 @@ impl Ring {
         deferred || !self.uring.completion().is_empty()
     }
 
-    /// Whether only a system call can tell if something has come. [`Ring::sleep`] makes one.
+    /// Whether only a system call can detect new completions. [`Ring::sleep`] makes one.
     pub(super) fn is_blind(&self) -> bool {
         self.is_flag_stale
     }
 
-    /// Whether submissions wait for the kernel.
+    /// Whether any submissions have not reached the kernel yet.
     #[inline]
     pub(super) fn has_queued(&mut self) -> bool {
         !self.uring.submission().is_empty() || !self.overflow.is_empty()
     }
 
-    /// Why the kernel has refused submissions, if it had no memory for them. To ask again at once
-    /// is useless.
+    /// The error with which the kernel rejected submissions for lack of memory, if it did. Retrying
+    /// at once is pointless.
     #[inline]
     pub(super) fn refusal(&self) -> Option<Errno> {
         self.refusal
     }
 
-    /// Closes a descriptor as soon as no queued submission can name it.
+    /// Closes a descriptor as soon as no queued submission can refer to it.
     pub(super) fn close(&mut self, descriptor: OwnedFd) {
         if self.has_queued() {
             self.parting.push(descriptor);
         }
     }
 
-    /// Watches an eventfd from now on. Each write to it is an event; its value need not be read.
+    /// Starts polling an eventfd. Each write to it produces an event, and its value need not be
+    /// read.
     pub(super) fn listen(&mut self, bell: BorrowedFd<'_>) {
         let interest = libc::POLLIN as u32;
         let entry = opcode::PollAdd::new(Fd(bell.as_raw_fd()), interest)
@@ -159,20 +158,20 @@ impl Ring {
         self.queue(entry.user_data(user_data(RingOperation::Bell, NO_CONNECTION)));
     }
 
-    /// Submits what is queued and sleeps for this time, or until so many completions have come that
-    /// are none of sends.
+    /// Submits the queue, and sleeps for `at_most` or until there are `arrivals` completions other
+    /// than sends.
     ///
     /// # Errors
-    /// When the ring itself fails.
+    /// If the ring itself fails.
     pub(super) fn linger(&mut self, arrivals: usize, at_most: Duration) -> io::Result<()> {
         self.sleep(arrivals + self.sending, Some(at_most))
     }
 
-    /// Submits what is queued and sleeps until so many `completions` are there, or the time is
-    /// over. After a refusal it submits nothing and sleeps a short time.
+    /// Submits the queue, and sleeps for `at_most` or until there are `completions` completions.
+    /// After a rejection, submits nothing and sleeps only briefly.
     ///
     /// # Errors
-    /// When the ring itself fails.
+    /// If the ring itself fails.
     pub(super) fn sleep(
         &mut self,
         completions: usize,
@@ -191,20 +190,20 @@ impl Ring {
         }
         let queued = u32::try_from(queued).unwrap_or(SUBMISSIONS);
         let completions = u32::try_from(completions).unwrap_or(COMPLETIONS);
-        // SAFETY: `until` and its time are what the flags announce, and outlive the call. What the
-        // submissions name is kept alive as `queue` and `send` ask for.
+        // SAFETY: `until` and its timespec match the flags, and outlive the call. Everything that
+        // the submissions refer to is kept alive, as `queue` and `send` require.
         let slept = unsafe {
             let submitter = self.uring.submitter();
             submitter.enter(queued, completions, self.sleep_flags.bits(), Some(&until))
         };
-        // The next turn sees whether the kernel has refused anything.
+        // The next turn detects whether the kernel rejected anything.
         tolerate(slept).map(|_| ())
     }
 
-    /// Submits what is queued, runs the kernel's deferred work, and appends what has completed.
+    /// Submits the queue, runs the kernel's deferred work, and appends the completed events.
     ///
     /// # Errors
-    /// When the ring itself fails. The shard cannot go on then.
+    /// If the ring itself fails, which is fatal for the shard.
     pub(super) fn submit_and_reap(
         &mut self,
         buffers: &Buffers,
@@ -237,7 +236,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Submits as much as the kernel takes, and runs its deferred work.
+    /// Submits as much as the kernel accepts, and runs its deferred work.
     fn submit(&mut self) -> io::Result<()> {
         loop {
             let queued = self.uring.submission().len();
@@ -257,8 +256,8 @@ impl Ring {
 
     fn enter(&mut self, queued: usize) -> io::Result<()> {
         let queued = u32::try_from(queued).unwrap_or(SUBMISSIONS);
-        // SAFETY: no argument structure is passed. What the submissions name is kept alive as
-        // `queue` and `send` ask for.
+        // SAFETY: no argument structure is passed. Everything that the submissions refer to is kept
+        // alive, as `queue` and `send` require.
         let entered = unsafe {
             self.uring
                 .submitter()
@@ -311,12 +310,12 @@ impl Ring {
         self.queue(entry.user_data(user_data(RingOperation::Receive, id)));
     }
 
-    /// Ends a receive. Its last event is an [`Event::ReceiveEnded`] with `ECANCELED`.
+    /// Cancels a receive. Its last event is an [`Event::ReceiveEnded`] with `ECANCELED`.
     pub(super) fn cancel_receive(&mut self, id: ConnectionId) {
         self.cancel(user_data(RingOperation::Receive, id));
     }
 
-    /// Asks for one [`Event::Writable`] when the socket has room again.
+    /// Requests one [`Event::Writable`] when the socket becomes writable.
     pub(super) fn watch_writable(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
         let interest = libc::POLLOUT as u32;
         let entry = opcode::PollAdd::new(Fd(socket.as_raw_fd()), interest).build();
@@ -326,7 +325,7 @@ impl Ring {
     /// Queues a send.
     ///
     /// # Safety
-    /// `bytes` must stay where it is, unchanged, until the [`Event::Sent`] of `id` has come.
+    /// `bytes` must not move or change until the [`Event::Sent`] for `id` has been reaped.
     pub(crate) unsafe fn send(&mut self, socket: BorrowedFd<'_>, id: ConnectionId, bytes: &[u8]) {
         let len = u32::try_from(bytes.len()).expect("a batch is far smaller than 4 GiB");
         let entry = opcode::Send::new(Fd(socket.as_raw_fd()), bytes.as_ptr(), len)
@@ -344,14 +343,14 @@ impl Ring {
         let entry = opcode::Write::new(Fd(file.as_raw_fd()), bytes.as_ptr(), len)
             .offset(write.offset)
             .build()
-            // A thread of the kernel does it. This one would wait for a file system that is frozen,
-            // or whose own journal is full.
+            // Force a kernel worker thread. Otherwise this thread would block on a file system that
+            // is frozen or whose journal is full.
             .flags(Flags::ASYNC);
         self.writing = Some(ManuallyDrop::new(write));
         self.queue(entry.user_data(user_data(RingOperation::Write, NO_CONNECTION)));
     }
 
-    /// Gives the batch back after its [`Event::Written`].
+    /// Takes back the batch after its [`Event::Written`].
     pub(crate) fn take_write(&mut self) -> Option<Write> {
         self.written.take()
     }
@@ -368,15 +367,16 @@ impl Ring {
         }
     }
 
-    /// Puts a submission into the queue. Gives whether there was room.
+    /// Pushes an entry onto the submission queue. Returns `false` if it is full.
     #[inline]
     fn push(&mut self, entry: &Entry) -> bool {
-        // SAFETY: the descriptor stays open until the kernel has taken the submission
-        // ([`Ring::close`]). The caller of `send` keeps the memory alive, and so does `writing`.
+        // SAFETY: the descriptor stays open until the kernel has consumed the submission
+        // ([`Ring::close`]). The memory is kept alive by the caller of `send`, or by `writing`.
         unsafe { self.uring.submission().push(entry) }.is_ok()
     }
 
-    /// For a full queue: submits it now, once. If the kernel refuses, the next turn tries again.
+    /// Handles a full queue by submitting it once, immediately. If the kernel rejects that, the
+    /// next turn retries.
     #[cold]
     fn queue_last(&mut self, entry: Entry) {
         self.overflow.push_back(entry);
@@ -394,21 +394,22 @@ const NO_CONNECTION: ConnectionId = ConnectionId {
     reuse: 0,
 };
 
-/// Tells errors of the ring from answers that are none. `Some`: the kernel has no memory for
-/// submissions now.
+/// Separates fatal errors of `io_uring_enter` from transient ones. Returns `Some` if the kernel
+/// currently has no memory for submissions.
 fn tolerate(entered: io::Result<usize>) -> io::Result<Option<Errno>> {
     let Err(error) = entered else {
         return Ok(None);
     };
     match Errno::from_io_error(&error) {
-        // The completion queue is full, a signal came, or the time is over. The next turn goes on.
+        // The completion queue is full, a signal arrived, or the timeout expired. The next turn
+        // continues.
         Some(Errno::BUSY | Errno::INTR | Errno::TIME) => Ok(None),
         Some(refusal @ (Errno::AGAIN | Errno::NOMEM)) => Ok(Some(refusal)),
         _ => Err(error),
     }
 }
 
-/// The flags of the ring. The probe asks the kernel for the same ones.
+/// The ring's setup flags. The probe requests the same ones.
 pub(crate) fn builder() -> io_uring::Builder {
     let mut builder = IoUring::builder();
     builder
@@ -420,7 +421,7 @@ pub(crate) fn builder() -> io_uring::Builder {
     builder
 }
 
-/// A listener is named in the place of a connection.
+/// Encodes a listener as a connection ID, for a submission's user data.
 fn slot_of(listener: ListenerId) -> ConnectionId {
     ConnectionId {
         slot: Slot(u32::from(listener.0)),
@@ -455,9 +456,9 @@ mod tests {
         socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None).expect("two sockets")
     }
 
-    /// Which file has a number now, if any has.
+    /// The inode of the file that currently has this descriptor number, if any.
     fn file_of(number: RawFd) -> Option<u64> {
-        // SAFETY: the number is only used for this question.
+        // SAFETY: the descriptor is only used for this `fstat`.
         let file = unsafe { BorrowedFd::borrow_raw(number) };
         fstat(file).ok().map(|file| file.st_ino)
     }
@@ -487,7 +488,7 @@ mod tests {
         const COUNT: u32 = 3 * SUBMISSIONS + 7;
         let (mut ring, buffers) = Ring::new().expect("a ring");
         let (near, _far) = pair();
-        // As after a refusal, when submissions wait for the next turn.
+        // Simulate the state after a rejection, when submissions wait for the next turn.
         for slot in 0..COUNT {
             let interest = libc::POLLOUT as u32;
             let entry = opcode::PollAdd::new(Fd(near.as_raw_fd()), interest).build();
@@ -508,7 +509,7 @@ mod tests {
             other => panic!("unexpected {other:?}"),
         });
         assert!(slots.eq(0..COUNT));
-        // Without a refusal a full queue is submitted at once.
+        // Without a rejection, a full queue is submitted at once.
         for slot in 0..COUNT {
             ring.watch_writable(near.as_fd(), id(slot));
             assert!(ring.overflow.is_empty());
