@@ -1,15 +1,15 @@
-//! The broker as a process: its start, reload and stop, and the threads for logins, links and the
+//! The broker as a process: startup, reload and shutdown, and the threads for logins, links and the
 //! system account. *Control path.*
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | [`archive`] | the threads of the continuous archive, and its client of S3 |
-//! | [`lookup`] | what logins and grants need from elsewhere: tokens, keys, callouts, JetStream |
-//! | [`peering`] | the route port: dials and handshakes, until a link goes to its shard |
-//! | [`system`] | the services of the system account, from what the monitor knows |
-//! | [`supervisor`] | start, signals, reload, lame duck, stop |
+//! | [`archive`] | the threads of the continuous archive, and its S3 client |
+//! | [`lookup`] | external lookups for logins and grants: tokens, keys, callouts, JetStream |
+//! | [`peering`] | the route port: dials and handshakes, until a link is handed to its shard |
+//! | [`system`] | the services of the system account, backed by the monitor's data |
+//! | [`supervisor`] | startup, signals, reload, lame duck mode, shutdown |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker, not a public API: any release may change it.
 #![forbid(unsafe_code)]
 
 pub mod archive;

@@ -1,6 +1,6 @@
-//! The answers of a bucket: its lists, and what an error means. Pure.
+//! Parses S3 responses: listings, and the classification of errors. No I/O.
 //!
-//! Invariant: an error has only the status and the code of an answer, because its body may quote a
+//! Invariant: an error contains only a response's status and code, because its body may quote a
 //! token.
 
 use serde::Deserialize;
@@ -9,7 +9,7 @@ use serde::Deserialize;
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Page {
-    /// The two kinds of versions come in any order.
+    /// `Version` and `DeleteMarker` elements can be interleaved.
     #[serde(rename = "$value", default)]
     pub(super) lines: Vec<Line>,
 }
@@ -45,7 +45,7 @@ pub(super) struct Folder {
     pub(super) prefix: String,
 }
 
-/// An answer that is no success.
+/// An error response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Refusal {
@@ -54,13 +54,13 @@ pub(super) struct Refusal {
     code: String,
 }
 
-/// What an error says, by S3's list of error codes.
+/// The class of an error, according to S3's list of error codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Meaning {
-    /// The same request may succeed soon.
+    /// Transient: a retry may succeed.
     Passing,
     Missing,
-    /// It may concern one object, or all.
+    /// Permanent. It may concern one object or the whole bucket.
     Lasting,
 }
 
@@ -76,7 +76,7 @@ impl Page {
         lines.any(|it| matches!(it, Line::IsTruncated(true)))
     }
 
-    /// The parameters that ask for the next page.
+    /// The query parameters that request the next page.
     pub(super) fn markers(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let all = self.lines.iter().filter_map(|it| match it {
             Line::NextContinuationToken(text) => Some(("continuation-token", &**text)),
@@ -127,7 +127,7 @@ impl Refusal {
         }
     }
 
-    /// The status, the code, and what an operator can do.
+    /// Formats the status and the code, with advice for the operator.
     pub(super) fn text(&self) -> String {
         let advice = match (self.status, &*self.code) {
             (_, "NoSuchBucket") => ": create the bucket",

@@ -1,4 +1,4 @@
-//! The shards and the store's directory, as a thread of the archive uses them. All of it may block.
+//! Gives the archive's threads access to the shards and the store directory. Any call may block.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,11 +28,11 @@ pub(super) struct ShardHost {
     clock: Clock,
     store: PathBuf,
     pub(super) is_in_cluster: bool,
-    /// Where the last list has found each stream.
+    /// Each stream's location in the last listing.
     places: Arc<BTreeMap<u64, (ShardId, AccountId)>>,
-    /// The streams that have been found on another shard since.
+    /// The streams that have since been found on another shard.
     moved: RefCell<BTreeMap<u64, ShardId>>,
-    /// The revision of the catalog in the last census, unless streams have waited for adoption.
+    /// The catalog revision of the last census, or `None` if streams were still awaiting adoption.
     pub(super) known_catalog: Option<u64>,
 }
 
@@ -94,7 +94,7 @@ impl ShardHost {
             }
         }
         self.places = Arc::new(places);
-        // The servers of a deleted stream may all be down.
+        // Also ask the coordinator, because all servers of a deleted stream may be down.
         let deleted = self.call(ShardId(0), |shard| {
             shard.coordinator()?.stream_numbers(true)
         });
@@ -108,7 +108,8 @@ impl ShardHost {
         all
     }
 
-    /// A file that cannot be read only leaves deleted streams in the archive.
+    /// Loads the saved deletions. Errors are ignored: they only leave deleted streams in the
+    /// archive.
     pub(super) fn saved_deletions(&self) -> Deletions {
         let text = read_line(&self.store, DELETED).ok().flatten();
         text.and_then(|it| serde_json::from_str(&it).ok())
@@ -123,8 +124,8 @@ impl ShardHost {
         (0..=u8::MAX).take(self.bells.shards()).map(ShardId)
     }
 
-    /// `None` if the shard has stopped. There is no time limit, because an answer takes the notes
-    /// out of a tap.
+    /// Runs `function` on a shard. Returns `None` if the shard has stopped. There is no timeout,
+    /// because responding drains a tap's notes, which would be lost.
     fn call<T: Send + 'static>(
         &self,
         shard: ShardId,

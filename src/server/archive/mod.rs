@@ -1,14 +1,14 @@
 //! Runs the crate `archive` against a real bucket and the shards. *Control path.*
 //!
-//! One thread lists the streams once an interval, and starts a thread for each job. No shard and no
-//! file worker ever waits for them.
+//! One thread lists the streams once per interval, and spawns a thread for each job. No shard or
+//! file worker ever waits for these threads.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | [`s3`] | makes the requests to the bucket |
-//! | `answers` | reads its lists, and tells its passing errors from the lasting ones |
-//! | `signing` | fetches credentials, and signs these requests |
-//! | `host` | asks the shards |
+//! | [`s3`] | sends the requests to the bucket |
+//! | `answers` | parses listings, and classifies errors as transient or permanent |
+//! | `signing` | fetches credentials, and signs the requests |
+//! | `host` | queries the shards |
 
 mod answers;
 mod host;
@@ -33,13 +33,14 @@ use trunkline_os::logger::Logger;
 use trunkline_os::machine::scheduler;
 use trunkline_runtime::doorbell::Doorbells;
 
-/// The archive takes at most this part of `memory_limit` for objects on their way.
+/// In-flight objects may use at most `memory_limit` divided by this.
 const MEMORY_SHARE: u64 = 16;
-/// How long a stop waits for the last changes to reach the bucket.
+/// How long shutdown waits for the last changes to reach the bucket.
 const LAST_UPLOAD_WAIT: Duration = Duration::from_secs(3);
-/// While jobs end one after the other, the monitor hears of them this often.
+/// Interval between status updates for the monitor while jobs keep finishing.
 const STATUS_EVERY: Duration = Duration::from_millis(200);
-/// A job gives way to a shard on its core, and still gets a quarter of a busy one.
+/// Niceness of job threads. A job gives way to a shard on its core, but still gets a quarter of a
+/// busy core.
 const NICENESS: i32 = 5;
 const FAILED_STREAMS_SHOWN: usize = 100;
 
@@ -52,7 +53,7 @@ pub(crate) struct RunningArchive {
 
 enum Event {
     Done(Box<Job>),
-    /// The sender learns whether all changes are in the bucket.
+    /// Stops the archive. The reply says whether all changes are in the bucket.
     Stop(Sender<bool>),
 }
 
@@ -66,10 +67,10 @@ struct Driver {
     logger: Logger,
 }
 
-/// The bucket that these options name, if any. It makes no request.
+/// Creates the client for the configured bucket, if any. Sends no request.
 ///
 /// # Errors
-/// If a server could not use it.
+/// If the configuration is unusable.
 pub fn bucket_of(options: &Options) -> Result<Option<S3Bucket>, String> {
     let Some((archive, keys)) = options
         .jetstream
@@ -125,7 +126,7 @@ impl RunningArchive {
             .map_err(|error| format!("Could not start a thread: {error}"))
     }
 
-    /// Returns whether the last changes have reached the bucket in time.
+    /// Stops the archive. Returns whether the last changes reached the bucket in time.
     pub(crate) fn stop(self) -> bool {
         let (sender, outcome) = mpsc::channel();
         self.events.send(Event::Stop(sender)).is_ok()
@@ -153,7 +154,7 @@ impl Driver {
         }
     }
 
-    /// Returns when the server stops, or with `None` when it has joined another cluster.
+    /// Runs until the server stops, or returns `None` once it has joined another cluster.
     fn serve(&mut self, cluster: Option<u64>) -> Option<(Sender<bool>, bool)> {
         let mut archiver = Archiver::new(Setup {
             bucket: Arc::clone(&self.bucket) as _,
@@ -221,7 +222,7 @@ impl Driver {
     fn spawn(&self, mut job: Job) {
         let host = self.host.clone();
         let events = self.events.0.clone();
-        // The job follows its thread, so that it is not lost if there is none.
+        // Send the job only after spawning, so that it is not lost if the spawn fails.
         let (sender, jobs) = mpsc::channel::<Job>();
         let started = thread::Builder::new()
             .name("archive-io".to_owned())

@@ -1,6 +1,6 @@
-//! The four requests to a bucket of S3: PUT, GET, LIST and DELETE. All of it may block.
+//! A blocking S3 client for the four requests that the archive needs: PUT, GET, LIST and DELETE.
 //!
-//! Invariant: each request names the configured prefix.
+//! Invariant: every request is confined to the configured prefix.
 
 use super::answers::{Line, Meaning, Object, Page, Refusal};
 use super::signing::{SILENCE_MAX, Signing, agent_for};
@@ -19,14 +19,14 @@ use trunkline_os::clock::Clock;
 use ureq::Agent;
 use ureq::http::Request;
 
-/// No object of ours comes near this, and no other answer near the second one.
+/// Size limits for objects and for all other responses. Both are far above any legitimate size.
 const OBJECT_BYTES_MAX: u64 = 2 << 30;
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 const SOCKET_BYTES: usize = 6 << 20;
 const BYTES_A_SECOND_MIN: u64 = 16 << 10;
 const LATE_AFTER: Duration = Duration::from_secs(10);
 const FIRST_RETRY_AFTER: Duration = Duration::from_millis(100);
-/// The objects on a page of a list, at least and at most.
+/// Minimum and maximum number of objects requested per page of a listing.
 const PAGE: (usize, usize) = (16, 1000);
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
@@ -34,31 +34,32 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'~');
 
-/// A GET is tried so often before its object counts as one that cannot be read.
+/// Minimum number of GET attempts before an object is considered unreadable.
 const OBJECT_ATTEMPTS_MIN: u32 = 6;
 
 #[derive(Debug)]
 pub struct S3Bucket {
     agent: Agent,
     signing: Signing,
-    /// The URL of the bucket, without a slash at its end.
+    /// The bucket's URL, without a trailing slash.
     url: String,
     prefix: String,
-    /// The headers of each PUT that ask for server-side encryption.
+    /// The server-side encryption headers of each PUT.
     encryption: Vec<(&'static str, String)>,
-    /// How often a request is tried that gets no answer, or a passing error.
+    /// Number of attempts for a request that gets no response, or a transient error.
     pub attempts: u32,
     pub view: View,
     pub(super) status: watch::Sender<ArchiveStatus>,
 }
 
-/// Which version of each object a bucket with versioning shows.
+/// Selects which version of each object to read from a versioned bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum View {
     Current,
-    /// The first one, also behind a delete marker. The archive writes no name with two contents.
+    /// The oldest version, even if a delete marker hides it. The archive never reuses a name for
+    /// different content.
     Undeleted,
-    /// The one that was current at this time, by the clock of the bucket.
+    /// The version that was current at this time, by the bucket's clock.
     At(u64),
 }
 
@@ -71,7 +72,7 @@ pub enum Versioning {
     Denied,
 }
 
-/// One request. `target` is the name of an object, perhaps with a query, or the query of a list.
+/// One request. `target` is an object name with an optional query, or the query of a listing.
 #[derive(Clone, Default)]
 struct Call<'a> {
     kind: &'static str,
@@ -80,18 +81,18 @@ struct Call<'a> {
     range: Option<Range<usize>>,
 }
 
-/// Why a request has failed for the last time.
+/// Why a request's last attempt failed.
 enum Failure {
-    /// There is no answer, for this reason.
+    /// No response was received, for the given reason.
     Silent(String),
     Refused(Refusal),
 }
 
 impl S3Bucket {
-    /// Makes no request.
+    /// Creates the client. Sends no request.
     ///
     /// # Errors
-    /// If the certificates of the authorities cannot be read.
+    /// If the CA certificates cannot be read.
     pub fn new(options: &Archive) -> Result<S3Bucket, String> {
         let url = url_of(options);
         let encryption = [
@@ -188,7 +189,7 @@ impl S3Bucket {
                 Err(failure) => failure,
                 success => return success,
             };
-            // A timeout has taken as long as many attempts.
+            // A timeout takes as long as several attempts, so it counts as several.
             let is_late = Duration::from_nanos(clock.now().nanos()) >= LATE_AFTER;
             attempt += if is_late { 3 } else { 1 };
             if attempt > attempts {
@@ -214,7 +215,7 @@ impl S3Bucket {
         });
         match result {
             Ok((200..300, answer)) => Ok((status, answer)),
-            // The range begins behind the end of the object.
+            // The range starts past the end of the object.
             Ok((416, _)) => Ok((206, Vec::new())),
             Ok((_, answer)) => Err(Failure::Refused(Refusal::read(status, &answer))),
             Err(error) => Err(Failure::Silent(format!(
@@ -224,7 +225,8 @@ impl S3Bucket {
         }
     }
 
-    /// An error is that of the object if the bucket still answers a list.
+    /// Gets an object. An error is attributed to the object only if the bucket still responds to a
+    /// listing.
     fn fetch(&self, name: &str, range: Option<Range<usize>>) -> Result<(u16, Vec<u8>), Error> {
         let target = match self.view {
             View::Current => name.to_owned(),
@@ -252,7 +254,7 @@ impl S3Bucket {
         {
             return Err(self.error(&call, failure));
         }
-        // The bucket may have come back just before that list.
+        // Retry once, because the bucket may have recovered just before the listing.
         self.try_once(&call).map_err(|failure| {
             let why = match failure {
                 Failure::Silent(why) => why,
@@ -271,7 +273,7 @@ impl S3Bucket {
                 .uri(format!("{}/{}{target}", self.url, self.prefix)),
         };
         if kind == "PUT" {
-            // The signature covers this digest, so a second one of the body would add nothing.
+            // The signature covers this digest, so signing the payload too would add nothing.
             request = request.header("content-md5", BASE64.encode(&content_md5(call.body)));
             for (name, value) in &self.encryption {
                 request = request.header(*name, value);
@@ -298,7 +300,7 @@ impl S3Bucket {
     ) -> Result<(u16, Vec<u8>), ureq::Error> {
         let mut response = match kind {
             "PUT" => {
-                // The socket's buffer takes megabytes at once, and a narrow link then seems silent.
+                // The socket buffer absorbs megabytes at once, so a slow link then appears stalled.
                 let silence = Some(
                     SILENCE_MAX
                         + Duration::from_secs(
@@ -331,7 +333,7 @@ impl S3Bucket {
         Ok((status, answer))
     }
 
-    /// Gives `take` the pages of a list and their prefix, for as long as it returns `true`.
+    /// Calls `take` with each page of a listing and its prefix, until it returns `false`.
     fn pages(
         &self,
         folder: &str,
@@ -367,9 +369,10 @@ impl S3Bucket {
         }
     }
 
-    /// The versions that the view shows of at least `enough` objects, by the rest of their names.
+    /// Lists the versions that the view selects, for at least `enough` objects, keyed by their
+    /// names after `folder`.
     fn versions(&self, folder: &str, enough: usize) -> Result<BTreeMap<String, Object>, Error> {
-        // The versions of a key come one after the other, the newest first.
+        // The versions of a key are listed consecutively, newest first.
         let mut all: BTreeMap<String, (Object, bool)> = BTreeMap::new();
         let options = format!("versions=&max-keys={}", enough.clamp(PAGE.0, PAGE.1));
         let mut unfinished = None;
@@ -453,7 +456,7 @@ impl Bucket for S3Bucket {
                 Line::Contents(it) => Some(listed(it.key.strip_prefix(prefix)?, it)),
                 _ => None,
             }));
-            // Some stores list in another order than that of the names.
+            // Some stores do not list in name order.
             all.len() < enough || !all.is_sorted_by_key(|it| &it.name)
         })?;
         Ok(all)
@@ -501,7 +504,7 @@ fn url_of(options: &Archive) -> String {
     let Archive { bucket, region, .. } = options;
     let domain = if region.starts_with("cn-") { ".cn" } else { "" };
     let amazon = format!("https://s3.{region}.amazonaws.com{domain}");
-    // Amazon's certificate does not cover a name with a dot.
+    // Amazon's wildcard certificate does not cover a bucket name with a dot.
     let is_usual = options.endpoint.is_none() && !bucket.contains('.');
     let endpoint = options.endpoint.as_ref().unwrap_or(&amazon);
     if options

@@ -1,8 +1,8 @@
-//! Signs requests for S3. `reqsign` fetches and renews the credentials, and this file lends it
-//! HTTP, files and hashes. All of it may block.
+//! Signs S3 requests. `reqsign` fetches and renews the credentials, and this file supplies it with
+//! HTTP, file access and hashes. Any call may block.
 //!
-//! Invariant: only the configured source of credentials is asked. There is no chain of defaults,
-//! which would end at the metadata address of an instance.
+//! Invariant: only the configured credential source is queried. There is no default chain, which
+//! would end at the instance metadata address.
 
 use aws_lc_rs::{digest, hmac};
 use bytes::Bytes;
@@ -24,7 +24,8 @@ use ureq::http::request::Parts;
 use ureq::http::{Request, Response};
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
-/// A request may take long on a narrow link, but must not stand still for longer than this.
+/// Inactivity timeout. A request may take long on a slow link, but must not stall for longer than
+/// this.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);
 const CONNECTIONS_KEPT: usize = 16;
 
@@ -83,7 +84,7 @@ impl Signing {
     }
 }
 
-/// A client for the host of `url`. It follows no redirect, and uses no proxy.
+/// Builds an HTTP client for the host of `url`. It follows no redirects, and uses no proxy.
 pub(super) fn agent_for(url: &str, ca_file: Option<PathBuf>) -> Result<Agent, String> {
     let config = Agent::config_builder()
         .timeout_resolve(Some(CONNECT_WITHIN))

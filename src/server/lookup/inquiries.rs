@@ -1,6 +1,6 @@
-//! Asks JetStream about streams and consumers, for the grants of users.
+//! Queries JetStream about streams and consumers, in order to evaluate users' grants.
 //!
-//! Invariant: an inquiry ends with a finding. A request that is lost in an election is repeated.
+//! Invariant: every inquiry ends with a finding. A request that is lost in an election is retried.
 
 use super::Lookup;
 use std::time::Duration;
@@ -8,21 +8,21 @@ use tokio::time::{sleep, timeout};
 use trunkline_routing::auth::{Finding, Inquiry, Purpose, Topic};
 use trunkline_shards::grants::{Listing, finding_in, first_stream_in};
 
-/// Inquiries that are open at the same time.
+/// Maximum number of concurrent inquiries.
 pub(super) const INQUIRIES_MAX: usize = 512;
-/// How long the attempts of a request wait. Together that is less than clients wait by default.
+/// The timeout of each attempt. Their sum is below the clients' default timeout.
 const ATTEMPTS: [Duration; 4] = [
     Duration::from_millis(250),
     Duration::from_millis(500),
     Duration::from_secs(1),
     Duration::from_secs(2),
 ];
-/// The whole time for an inquiry, with its wait for a turn and all pages of a list.
+/// Overall timeout of an inquiry, including its wait for a permit and all pages of a list.
 const INQUIRY_TIME_MAX: Duration = Duration::from_secs(10);
-/// The whole time for an inquiry with [`Purpose::Publish`], whose last attempt is repeated until
-/// then. It outlasts an election, and a link or a server that pauses.
+/// Overall timeout of an inquiry with [`Purpose::Publish`], which keeps retrying until then. It is
+/// long enough to ride out an election, or a stalled link or server.
 const PUBLISH_TIME_MAX: Duration = Duration::from_secs(30);
-/// Is in the answers of a JetStream that has no leader at present.
+/// Appears in the responses of a JetStream that currently has no leader.
 const UNAVAILABLE: &[u8] = b"\"err_code\":10008";
 
 impl Lookup {
@@ -63,7 +63,7 @@ impl Lookup {
         Ok(finding_in(&inquiry.topic, &answer))
     }
 
-    /// The first answer to any attempt.
+    /// Sends a request with retries, and returns the first response to any attempt.
     async fn ask_jetstream(
         &self,
         inquiry: &Inquiry,
@@ -88,7 +88,7 @@ impl Lookup {
                 Err(lost) => Ok(Err(lost)),
             };
             match answer {
-                // No JetStream is in reach, so the message would find no stream either.
+                // No JetStream is reachable, so the message would not find a stream either.
                 Ok(Ok(answer)) if answer.is_empty() && attempt >= ATTEMPTS.len() => break,
                 Ok(Ok(answer)) if answer.is_empty() || is_unavailable(&answer) => sleep(wait).await,
                 Ok(Ok(answer)) => return Ok(answer),

@@ -1,7 +1,7 @@
-//! The public keys of an issuer of OpenID Connect, and the check of a token with them.
+//! The public keys of an OpenID Connect issuer, and token verification with them.
 //!
-//! Invariant: the configuration chooses the algorithm and the keys. A token only chooses among
-//! them, and each key verifies with one algorithm (RFC 8725 §3.1).
+//! Invariant: the configuration determines the algorithms and the keys. A token only selects among
+//! them, and each key is used with a single algorithm (RFC 8725 §3.1).
 
 use data_encoding::BASE64URL_NOPAD;
 use jsonwebtoken::errors::ErrorKind;
@@ -11,15 +11,15 @@ use serde_json::{Map, Value};
 use std::cell::Cell;
 use trunkline_configuration::model::{OidcProvider, WebKey, WebKeys};
 
-/// A token without the id of its key is tried with so many keys at most.
+/// Maximum number of keys tried for a token without a key id.
 const TRIED_MAX: usize = 64;
-/// The clock of an issuer may be so many seconds ahead.
+/// Allowed clock skew of an issuer.
 const LEEWAY_SECONDS: u64 = 60;
 
 #[derive(Debug, Default)]
 pub struct KeySet {
     keys: Vec<Key>,
-    /// For the log, as the rest of a sentence about the set.
+    /// A warning for the log, worded to follow the name of the set.
     pub(super) warning: Option<String>,
 }
 
@@ -31,7 +31,7 @@ struct Key {
     public: DecodingKey,
 }
 
-/// The header of a token, also with an algorithm that the library does not know.
+/// A token's header. Unlike the library's type, it also parses unknown algorithms.
 #[derive(serde::Deserialize)]
 struct Header {
     alg: String,
@@ -42,7 +42,7 @@ struct Header {
 }
 
 impl Header {
-    /// Why this header rules its token out for a login, even with a valid signature.
+    /// Returns why this header disqualifies its token for a login, even with a valid signature.
     fn fault(&self) -> Option<String> {
         // Each of these changes the meaning of the token (RFC 7515 §4.1.11, RFC 8725 §3.3, §3.6).
         let is_nested = self
@@ -79,10 +79,10 @@ pub enum Invalid {
 }
 
 impl KeySet {
-    /// Reads a JSON Web Key Set. Keys of other kinds and for other uses are left out.
+    /// Parses a JSON Web Key Set, skipping keys of unsupported types or for other uses.
     ///
     /// # Errors
-    /// If it is no set. An empty one is no error: its issuer has withdrawn all keys.
+    /// If the input is not a key set. An empty set is valid: its issuer has withdrawn all keys.
     pub fn read(bytes: &[u8], provider: &OidcProvider) -> Result<KeySet, String> {
         let all = WebKeys::read(bytes, &provider.algorithms)?;
         let count = all.usable.len();
@@ -106,10 +106,10 @@ impl KeySet {
         Ok(KeySet { keys, warning })
     }
 
-    /// Checks the signature, the issuer, the audience and the times of a token.
+    /// Verifies a token's signature, issuer, audience and validity period.
     ///
     /// # Errors
-    /// Why it is not valid.
+    /// Why the token is invalid.
     pub fn verify(&self, provider: &OidcProvider, token: &[u8]) -> Result<(), Invalid> {
         let header = token.split(|byte| *byte == b'.').next().unwrap_or_default();
         let header = BASE64URL_NOPAD.decode(header).unwrap_or_default();

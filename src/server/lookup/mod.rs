@@ -1,21 +1,21 @@
-//! What logins and grants need from elsewhere: the tokens of accounts, the answers of auth
-//! callouts, the keys of OpenID Connect, and facts about streams.
+//! External lookups for logins and grants: account tokens, auth callout responses, OpenID Connect
+//! keys, and information about streams.
 //!
-//! *Control path*, on a thread of its own, which exists only if the configuration has one of these.
-//! Signatures and encryption happen here, so they cost the shards nothing.
+//! *Control path*, on a dedicated thread that exists only if the configuration needs one of these.
+//! Signing and encryption happen here, so they cost the shards nothing.
 //!
 //! Invariants
-//! - Each job ends with a result, within a time limit.
-//! - A resolver or service that is slow or wrong delays only the logins that need it.
+//! - Every job produces a result within a time limit.
+//! - A slow or faulty resolver or service delays only the logins that need it.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
 //! | `resolver` | tokens from memory, a directory or a URL |
-//! | [`token_files`] | the tokens of accounts in files |
+//! | [`token_files`] | account tokens stored in files |
 //! | `peers` | tokens from the other servers of a cluster |
-//! | `providers`, [`key_set`] | the keys of OpenID Connect, and the check of a token with them |
-//! | `inquiries` | questions to JetStream, for grants |
-//! | `requests` | the server's requests to services of its clients |
+//! | `providers`, [`key_set`] | OpenID Connect keys, and token verification |
+//! | `inquiries` | JetStream queries for grants |
+//! | `requests` | the server's requests to services that its clients provide |
 
 mod inquiries;
 pub mod key_set;
@@ -54,7 +54,7 @@ use trunkline_shards::account_loader::Fetch;
 
 pub use resolver::TokenSource;
 
-/// Checks that the thread has not looked at yet.
+/// Capacity of the thread's queue of pending checks.
 pub const JOBS_QUEUED_MAX: usize = 16_384;
 
 /// The parts of the server that the thread uses.
@@ -62,14 +62,14 @@ pub const JOBS_QUEUED_MAX: usize = 16_384;
 pub struct Dependencies {
     pub bells: Doorbells,
     pub keys: ServerKeys,
-    /// For the reply subjects of requests to services, and of those to JetStream.
+    /// Secrets for the reply subjects of requests to services, and of requests to JetStream.
     pub secrets: [Secrets; 2],
     pub logger: Logger,
     pub lookup_jobs: Receiver<LookupJob>,
     pub system_account: AccountId,
 }
 
-/// The supervisor's end. The thread ends when this is dropped.
+/// The supervisor's handle to the lookup thread, which exits when this is dropped.
 #[derive(Debug)]
 pub struct Lookups(UnboundedSender<Order>);
 
@@ -84,15 +84,15 @@ enum Order {
 pub struct Fetched {
     pub fetch: Fetch,
     pub result: Result<Arc<TrustedAccount>, String>,
-    /// A service or another server has sent the token, and the directory does not have it yet.
+    /// The token came from a service or another server, and is not in the directory yet.
     pub is_new: bool,
 }
 
 impl Lookups {
-    /// Starts the thread. It calls `done` at the end of each fetch.
+    /// Starts the thread, which calls `done` after each fetch.
     ///
     /// # Errors
-    /// When the thread cannot be started.
+    /// If the thread cannot be spawned.
     pub fn start(
         dependencies: Dependencies,
         done: impl Fn(Fetched) + Clone + Send + 'static,
@@ -133,29 +133,29 @@ impl Lookups {
         Ok(Lookups(sender))
     }
 
-    /// Begins a fetch. The account loader limits their number.
+    /// Starts a fetch. The account loader limits how many run at once.
     pub fn fetch(&self, source: &Arc<TokenSource>, fetch: Fetch) {
         // The thread lives as long as `self`.
         let _ = self.0.send(Order::Fetch(Arc::clone(source), fetch));
     }
 
-    /// Keeps the keys of these issuers at hand from now on.
+    /// Sets the issuers whose keys are kept cached.
     pub fn trust(&self, issuers: &[OidcIssuer]) {
         let providers = issuers.iter().map(|issuer| Arc::clone(&issuer.provider));
         let _ = self.0.send(Order::Trust(providers.collect()));
     }
 }
 
-/// What the tasks of the thread share.
+/// State shared by the thread's tasks.
 struct Lookup {
     bells: Doorbells,
     keys: ServerKeys,
     requesters: Requesters,
     inquirers: Requesters,
     providers: Providers,
-    /// Limits the open questions to JetStream.
+    /// Limits concurrent requests to JetStream.
     inquiries: Semaphore,
-    /// Limits the open questions to other servers.
+    /// Limits concurrent requests to other servers.
     questions: Semaphore,
     system_account: AccountId,
 }
@@ -278,7 +278,7 @@ impl Lookup {
         }
     }
 
-    /// The first token that a service of the system account sends.
+    /// Returns the first token that a service in the system account responds with.
     async fn ask_services(
         &self,
         source: &TokenSource,
@@ -295,7 +295,8 @@ impl Lookup {
         }
     }
 
-    /// Asks in the system account. A service that does not have the token answers without a text.
+    /// Requests a token in the system account. A service that does not have it sends an empty
+    /// response.
     async fn request_token(&self, key: &str, responses: usize) -> Result<Request, String> {
         let request = self.requesters.begin(self.system_account, responses)?;
         let subject = format!("$SYS.REQ.ACCOUNT.{key}.CLAIMS.LOOKUP");

@@ -1,10 +1,10 @@
-//! A full resolver asks the other servers of its cluster for a token that it lacks. It has missed
-//! the push, and a login cannot wait for the next exchange (`system::token_sync`).
+//! Lets a full resolver request a missing token from the other servers of its cluster. The resolver
+//! missed the push, and a login cannot wait for the next exchange (`system::token_sync`).
 //!
 //! Invariants
-//! - A server without links asks nobody, and refuses an unknown account at once.
-//! - Any stranger can name an account. So few questions are open at a time, and they do not fill
-//!   the queues of the system account on the other servers.
+//! - A server without links sends no request, and rejects an unknown account immediately.
+//! - Any unauthenticated client can name an account. Concurrent requests are therefore limited, so
+//!   that they cannot fill the system account's queues on the other servers.
 
 use super::{Lookup, TokenSource};
 use crate::lookup::token_files::NOT_FOUND;
@@ -16,12 +16,12 @@ use trunkline_configuration::model::TrustedAccount;
 use trunkline_runtime::directive::{CommandRequest, Directive};
 use trunkline_shards::shard::command::{Command, Outcome};
 
-/// Questions that are open at the same time.
+/// Maximum number of concurrent requests to peers.
 pub(super) const QUESTIONS_MAX: usize = 64;
 
 impl Lookup {
-    /// The first valid token that another server has. A server without a full resolver does not
-    /// answer, so the caller sets a time limit.
+    /// Returns the first valid token that another server has. Servers without a full resolver do
+    /// not respond, so the caller must apply a timeout.
     pub(super) async fn ask_peers(
         &self,
         source: &TokenSource,
@@ -33,7 +33,7 @@ impl Lookup {
         if peers == 0 {
             return result;
         }
-        // This server answers, too.
+        // This server responds too.
         let mut request = self.request_token(key, peers + 1).await?;
         for _ in 0..=peers {
             let response = request.response().await?;
@@ -49,14 +49,14 @@ impl Lookup {
         result
     }
 
-    /// The number of servers to which there is a link.
+    /// The number of servers to which this one has a link.
     async fn count_peers(&self) -> usize {
         let mut ids = BTreeSet::new();
         for shard in (0..=u8::MAX).take(self.bells.shards()).map(ShardId) {
             let (sender, outcome) = oneshot::channel();
             let request = CommandRequest {
                 command: Command::Routes,
-                // The question may have timed out.
+                // The request may have timed out.
                 reply: Box::new(move |outcome| drop(sender.send(outcome))),
             };
             self.bells

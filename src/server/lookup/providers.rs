@@ -1,10 +1,11 @@
-//! Fetches the keys of the issuers of OpenID Connect, and verifies their tokens.
+//! Fetches the keys of OpenID Connect issuers, and verifies their tokens.
 //!
 //! Invariants
-//! - Known keys stay in use until a fetch brings a set without them, even an empty one.
-//! - One task fetches for each issuer, with a pause in between, whatever tokens come. Only a
-//!   reload shortens the pause.
-//! - A fetch that hangs in a file counts as failed. Its task starts no other one until it ends.
+//! - Known keys stay in use until a fetch returns a set without them, even an empty set.
+//! - Each issuer has one fetch task, which pauses between fetches regardless of incoming tokens.
+//!   Only a reload shortens the pause.
+//! - A fetch that hangs while reading a file counts as failed. Its task starts no other fetch until
+//!   it ends.
 
 use super::key_set::{Invalid, KeySet};
 use std::cell::RefCell;
@@ -24,10 +25,11 @@ use trunkline_protocols::wire::tls::acceptor::World;
 use trunkline_routing::auth::{LoginFault, Refusal, TokenCheck};
 use ureq::Agent;
 
-/// A key that its issuer has withdrawn is accepted for so long at most, while the issuer answers.
+/// Refresh interval. It bounds how long a withdrawn key is still accepted, as long as the issuer
+/// responds.
 const FETCH_EVERY: Duration = Duration::from_secs(300);
 const RETRY_AFTER: Duration = Duration::from_secs(30);
-/// Between two fetches, however many tokens name unknown keys.
+/// Minimum interval between two fetches, however many tokens name unknown keys.
 const PAUSE: Duration = Duration::from_secs(5);
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
@@ -42,7 +44,7 @@ pub(super) struct Providers {
 struct Watched {
     state: watch::Receiver<State>,
     wanted: Rc<Notify>,
-    /// Ends a pause.
+    /// Signalled on a reload, to cut the pause short.
     reloaded: Rc<Notify>,
     task: JoinHandle<()>,
 }
@@ -50,7 +52,7 @@ struct Watched {
 #[derive(Clone, Default)]
 struct State {
     keys: Rc<KeySet>,
-    /// Why the last fetch has failed, or what is wrong with its keys.
+    /// Why the last fetch failed, or what is wrong with the keys that it returned.
     fault: Option<String>,
     is_pausing: bool,
 }
@@ -69,7 +71,7 @@ impl Providers {
         }
     }
 
-    /// These are the issuers from now on. The keys of new ones are fetched before a client comes.
+    /// Replaces the set of issuers. The keys of new ones are fetched eagerly.
     pub(super) fn set(&self, providers: &[Arc<OidcProvider>]) {
         for provider in providers {
             self.watch(provider);
@@ -84,7 +86,8 @@ impl Providers {
 
     fn watch(&self, provider: &Arc<OidcProvider>) -> (watch::Receiver<State>, Rc<Notify>) {
         let mut all = self.all.borrow_mut();
-        // A reload that changes the settings of an issuer needs no answer from it.
+        // Keep the known keys, so that a reload that changes an issuer's settings does not depend
+        // on a fetch.
         let earlier = all
             .iter()
             .find(|(known, _)| known.issuer == provider.issuer);
@@ -114,8 +117,10 @@ impl Providers {
         (watched.state.clone(), Rc::clone(&watched.wanted))
     }
 
+    /// Verifies a token, refreshing the issuer's keys first if its key is unknown.
+    ///
     /// # Errors
-    /// Why the token is not valid, for the log.
+    /// Why the token is invalid, for the log.
     pub(super) async fn verify(&self, check: &TokenCheck) -> Result<(), Refusal> {
         let (mut state, wanted) = self.watch(&check.provider);
         let verify = |state: &State| {
@@ -127,7 +132,8 @@ impl Providers {
         let mut verdict = verify(&known);
         if verdict == Err(Invalid::UnknownKey) {
             wanted.notify_one();
-            // During a pause the client is refused at once. Its next attempt finds the new keys.
+            // During a pause, the client is rejected immediately. Its next attempt finds the new
+            // keys.
             if !known.is_pausing && state.changed().await.is_ok() {
                 known = state.borrow_and_update().clone();
                 verdict = verify(&known);
@@ -172,7 +178,7 @@ async fn keep_fetching(
                 Err(stalled(&provider))
             }
         };
-        // This fetch has served the wishes so far.
+        // Consume any pending fetch request, because this fetch has satisfied it.
         let _ = timeout(Duration::ZERO, wanted.notified()).await;
         let wait = if fetched.is_ok() {
             FETCH_EVERY
@@ -201,7 +207,8 @@ async fn keep_fetching(
             state.is_pausing = true;
         });
         let _ = timeout(PAUSE, reloaded.notified()).await;
-        // Logins wait for a change only while a fetch is due, so this one is none for them.
+        // Do not notify: logins wait for a change only while a fetch is due, and would mistake this
+        // for its result.
         state.send_if_modified(|state| {
             state.is_pausing = false;
             false
@@ -210,7 +217,8 @@ async fn keep_fetching(
     }
 }
 
-/// Why a fetch has not ended. Requests have their own time limit, so only files can hold it up.
+/// Explains why a fetch has not finished. HTTP requests have their own timeout, so it must be a
+/// file read.
 fn stalled(provider: &OidcProvider) -> String {
     let files = match &provider.keys {
         OidcKeys::File(path) => vec![path],
@@ -231,7 +239,7 @@ fn stalled(provider: &OidcProvider) -> String {
     }
 }
 
-/// It may block.
+/// Fetches an issuer's keys. May block.
 fn fetch(provider: &OidcProvider) -> Result<KeySet, String> {
     let url = match &provider.keys {
         OidcKeys::File(path) => {
@@ -246,7 +254,7 @@ fn fetch(provider: &OidcProvider) -> Result<KeySet, String> {
     KeySet::read(&get(provider, &url)?, provider).map_err(|why| format!("{url:?} {why}"))
 }
 
-/// The URL of the keys.
+/// Discovers the URL of the issuer's keys.
 fn discover(provider: &OidcProvider) -> Result<String, String> {
     let issuer = &provider.issuer;
     let url = format!(
@@ -269,7 +277,8 @@ fn discover(provider: &OidcProvider) -> Result<String, String> {
         .ok_or_else(|| format!("{url:?} has no jwks_uri with https://"))
 }
 
-/// The files are read each time, because Kubernetes renews them.
+/// Sends a GET request. The CA and token files are reread each time, because Kubernetes rotates
+/// them.
 fn get(provider: &OidcProvider, url: &str) -> Result<Vec<u8>, String> {
     let config = Agent::config_builder()
         .timeout_global(Some(REQUEST_TIME_MAX))

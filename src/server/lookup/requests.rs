@@ -1,10 +1,10 @@
-//! Requests of the server to services of its clients.
+//! Requests from the server to services that its clients provide.
 //!
-//! The server has one internal connection in each account where it asks, and closes it when it is
-//! idle. So imports, mappings and queue groups work as for any request.
+//! The server opens one internal connection in each account in which it sends requests, and closes
+//! it when idle. Imports, mappings and queue groups therefore apply as for any other request.
 //!
 //! Invariants
-//! - Accounts have their limits apart, and take turns on the thread.
+//! - Each account has its own limits, and accounts share the thread fairly.
 //! - Only a client that has received a request knows its reply subject.
 
 use futures_lite::future::or;
@@ -21,9 +21,9 @@ use trunkline_base::secrets::Secrets;
 use trunkline_net::conversation::{Conversation, Heard};
 use trunkline_runtime::doorbell::Doorbells;
 
-/// Requests of one account that wait. Each holds little more than one `CONNECT`.
+/// Maximum number of pending requests per account. Each holds little more than one `CONNECT`.
 const WAITING_MAX: usize = 4096;
-/// Requests of one account that are ready to be written.
+/// Capacity of an account's queue of requests that are ready to be written.
 const UNWRITTEN_MAX: usize = 16;
 const IDLE_MAX: Duration = Duration::from_secs(2);
 const LOST: &str = "The server has no connection for its request";
@@ -31,7 +31,7 @@ const LOST: &str = "The server has no connection for its request";
 /// The connections of all accounts.
 pub(super) struct Requesters {
     bells: Doorbells,
-    /// The beginning of all reply subjects.
+    /// The prefix of all reply subjects.
     prefix: &'static str,
     secrets: RefCell<Secrets>,
     by_account: RefCell<BTreeMap<AccountId, Rc<Requester>>>,
@@ -39,10 +39,10 @@ pub(super) struct Requesters {
 
 /// The connection of one account.
 struct Requester {
-    /// The beginning of its reply subjects.
+    /// The prefix of this connection's reply subjects.
     inbox: String,
     outgoing: mpsc::Sender<Outgoing>,
-    /// By reply subject.
+    /// The pending requests, by reply subject.
     waiting: RefCell<BTreeMap<String, mpsc::Sender<Vec<u8>>>>,
     turn: Semaphore,
 }
@@ -54,7 +54,7 @@ struct Outgoing {
     body: Vec<u8>,
 }
 
-/// A request that waits, until it is dropped.
+/// A pending request, which is cancelled on drop.
 pub(super) struct Request {
     requester: Rc<Requester>,
     reply: String,
@@ -71,10 +71,10 @@ impl Requesters {
         }
     }
 
-    /// Begins a request that has room for so many unread responses.
+    /// Registers a request that can buffer `room` unread responses.
     ///
     /// # Errors
-    /// If too many requests of the account wait.
+    /// If the account has too many pending requests.
     pub(super) fn begin(&self, account: AccountId, room: usize) -> Result<Request, String> {
         let known = self.by_account.borrow().get(&account).cloned();
         let known = known.filter(|known| !known.outgoing.is_closed());
@@ -108,7 +108,8 @@ impl Requesters {
         let served = Rc::clone(&requester);
         let bells = self.bells.clone();
         spawn_local(async move {
-            // The requests that wait report the loss, and the next one connects again.
+            // Errors are ignored: the pending requests report the loss, and the next request
+            // reconnects.
             let _ = served.serve(&bells, account, to_write).await;
             served.waiting.borrow_mut().clear();
         });
@@ -143,7 +144,7 @@ impl Requester {
                     if let Heard::Message(message) = heard?
                         && let Some(request) = self.waiting.borrow().get(&message.subject)
                     {
-                        // A response that finds no room is dropped.
+                        // A response is dropped if the request's buffer is full.
                         let _ = request.try_send(message.body);
                     }
                     yield_now().await;
@@ -156,8 +157,8 @@ impl Requester {
 }
 
 impl Request {
-    /// Waits for the earlier requests of the account, and lets each other account do one piece of
-    /// work. Call it before work that keeps the thread busy.
+    /// Waits for the account's earlier requests, and yields so that each other account can do one
+    /// unit of work. Call this before CPU-heavy work.
     pub(super) async fn take_turn(&self) {
         let _turn = self.requester.turn.acquire().await;
         yield_now().await;

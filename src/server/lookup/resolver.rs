@@ -1,4 +1,4 @@
-//! Reads and stores the tokens of accounts, as the configured resolver does. All of it may block.
+//! Reads and stores account tokens through the configured resolver. Any call may block.
 
 use crate::lookup::token_files;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use trunkline_protocols::wire::tls::acceptor::World;
 use trunkline_routing::auth::account_errors::NOT_FETCHED;
 use ureq::Agent;
 
-/// A URL without its user and password, and these as the value of the header `Authorization`.
+/// Splits a URL into the URL without credentials, and the credentials as an `Authorization` header
+/// value.
 fn split_login(url: &str) -> (String, Option<String>) {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
@@ -57,10 +58,10 @@ impl TokenSource {
         })
     }
 
-    /// Checks at the start that a URL answers, as nats-server does.
+    /// Checks at startup that a URL resolver responds, as nats-server does.
     ///
     /// # Errors
-    /// Why it does not.
+    /// Why it does not respond.
     pub fn probe(&self) -> Result<(), String> {
         match &self.trust.resolver {
             Resolver::Url { base, .. } => self.get(base).map(drop),
@@ -68,10 +69,10 @@ impl TokenSource {
         }
     }
 
-    /// The verified token of an account. A cache looks only at its files.
+    /// Reads and verifies an account's token. A cache resolver consults only its files.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Why there is no valid token.
     pub fn read(&self, key: &str) -> Result<Arc<TrustedAccount>, String> {
         let text = match &self.trust.resolver {
             Resolver::Memory => self
@@ -89,8 +90,8 @@ impl TokenSource {
         self.trust.verify(key, token_in(&text))
     }
 
-    /// Whether the resolver says that it has no token of an account. One that cannot be read, or is
-    /// not valid, is not known to be absent.
+    /// Whether the resolver definitely has no token for an account. An unreadable or invalid token
+    /// does not count as absent.
     pub fn lacks(&self, key: &str) -> bool {
         let is_absent = match &self.trust.resolver {
             Resolver::Memory => true,
@@ -104,10 +105,11 @@ impl TokenSource {
         is_absent && !self.trust.preloads.contains_key(key)
     }
 
-    /// The token of an account in the configuration, unless the directory has a newer one.
+    /// Returns an account's preloaded token from the configuration, unless the directory has a
+    /// newer one.
     ///
     /// # Errors
-    /// If that token is invalid.
+    /// If the preloaded token is invalid.
     pub fn preload(&self, key: &str) -> Result<Option<Arc<TrustedAccount>>, String> {
         let Some(text) = self.trust.preloads.get(key) else {
             return Ok(None);
@@ -127,8 +129,8 @@ impl TokenSource {
         })
     }
 
-    /// Whether the resolver stores a new token of an account that is not loaded. A cache replaces
-    /// the file that it has: the old token would hold at the next login.
+    /// Whether the resolver stores a new token for an account that is not loaded. A cache must
+    /// replace an existing file, or the old token would apply at the next login.
     pub fn keeps(&self, key: &str) -> bool {
         match &self.trust.resolver {
             Resolver::Memory | Resolver::Url { .. } => false,

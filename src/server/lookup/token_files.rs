@@ -1,9 +1,10 @@
-//! The tokens of accounts in files: `<directory>/<public nkey>.jwt` as in nats-server.
+//! Account tokens stored as `<directory>/<public nkey>.jwt`, as in nats-server.
 //!
 //! *Control path*, on threads that may block. Only the main thread writes.
 //!
-//! - A file appears complete or not at all, also when several servers share the directory.
-//! - Only a public account nkey becomes the name of a file. Files with other names are left alone.
+//! - Files are written atomically, even when several servers share the directory.
+//! - Only a valid public account nkey is ever used as a file name. Files with other names are left
+//!   alone.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -26,7 +27,7 @@ const ENDING: &str = ".jwt";
 /// The error for an account without a file.
 pub const NOT_FOUND: &str = "account jwt not found";
 
-/// The public nkeys of all accounts with a token. A directory that does not exist has none.
+/// Lists the public nkeys of all accounts with a token. A missing directory is treated as empty.
 ///
 /// # Errors
 /// If the directory cannot be read.
@@ -45,36 +46,36 @@ pub fn list(directory: &TokenDirectory) -> Result<Vec<String>, String> {
     Ok(keys)
 }
 
-/// The token of an account, not verified.
+/// Reads an account's token, without verifying it.
 ///
 /// # Errors
-/// If there is no regular file with a text.
+/// If there is no regular file that contains text.
 pub fn read(directory: &TokenDirectory, key: &str) -> Result<String, String> {
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => NOT_FOUND.to_owned(),
         _ => go_error(&error),
     };
     let file = regular_file::open(&path(directory, key)?).map_err(failed)?;
-    // One byte more than allowed shows that the token is too long.
+    // Read one byte beyond the limit, so that an oversized token is detected.
     io::read_to_string(file.take(TOKEN_BYTES_MAX as u64 + 1)).map_err(failed)
 }
 
-/// The same from a cache. The time of the file says when it was used last.
+/// Like `read`, for a cache. The file's modification time records its last use.
 ///
 /// # Errors
-/// Also if that was more than `ttl` ago, unless `ttl` is zero.
+/// Also if the last use was more than `ttl` ago, unless `ttl` is zero.
 pub fn read_cached(directory: &TokenDirectory, key: &str, ttl: Duration) -> Result<String, String> {
     let age = used_at(directory, key).and_then(|at| at.elapsed().ok());
     if !ttl.is_zero() && age > Some(ttl) {
         return Err(NOT_FOUND.to_owned());
     }
     let file = regular_file::open(&path(directory, key)?);
-    // Without the new time, the file only goes earlier.
+    // If the time cannot be updated, the file is merely evicted earlier.
     let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
     read(directory, key)
 }
 
-/// Removes the files of a cache that were unused for longest, until there is room for `key`.
+/// Evicts a cache's least recently used files until there is space for `key`.
 ///
 /// # Errors
 /// If the directory cannot be changed.
@@ -98,7 +99,7 @@ fn used_at(directory: &TokenDirectory, key: &str) -> Option<SystemTime> {
         .ok()
 }
 
-/// Writes the token of an account. Makes the directory if it does not exist.
+/// Writes an account's token, creating the directory if necessary.
 ///
 /// # Errors
 /// If the directory is full, or the file cannot be written.
@@ -126,8 +127,8 @@ pub fn save(directory: &TokenDirectory, key: &str, token: &str) -> Result<(), St
     write().map_err(|error| go_error(&error) + &ownership::advice(&directory.path, &error))
 }
 
-/// A new file that no other process writes. Servers in containers may have the same process id, so
-/// the name is random.
+/// Creates a temporary file next to `path`. The name is random, because servers in containers may
+/// have the same process id.
 fn create_beside(path: &Path) -> io::Result<(PathBuf, File)> {
     let number = RandomState::new().hash_one(SystemTime::now());
     let new = path.with_extension(format!("{number:016x}.new"));
@@ -139,7 +140,7 @@ fn sync(directory: &TokenDirectory) -> io::Result<()> {
     File::open(&directory.path)?.sync_all()
 }
 
-/// Removes the token of an account, or renames its file. An account without a token is no error.
+/// Deletes an account's token file, or renames it. A missing token is not an error.
 ///
 /// # Errors
 /// If the file cannot be changed.

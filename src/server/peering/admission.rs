@@ -1,6 +1,6 @@
-//! Which servers are let in on the ports for routes and gateways. *Control path.*
+//! Authenticates servers on the route and gateway ports. *Control path.*
 //!
-//! A password may be a bcrypt hash, so other threads compare them.
+//! A password may be a bcrypt hash, so passwords are checked on blocking threads.
 
 use super::Shared;
 use super::connection::Broken;
@@ -11,7 +11,7 @@ use trunkline_configuration::config::Cluster;
 use trunkline_routing::auth::{ServerCredentials, judges_servers_alike};
 use trunkline_routing::links::{Dismissal, Family};
 
-/// The rules of each port that the server has.
+/// The admission rules of each port that the server has.
 pub(super) type Rules = Vec<(Family, Cluster)>;
 
 impl Shared {
@@ -24,7 +24,7 @@ impl Shared {
         is_admitted.await.unwrap_or(false)
     }
 
-    /// Ends a handshake that has begun under other rules. The server that has dialled tries again.
+    /// Fails a handshake that started under outdated rules. The dialling server retries.
     pub(super) fn check_rules(&self, rules_number: u64) -> Result<(), Broken> {
         let text = "the configuration was reloaded during the handshake";
         if self.rules_number.get() == rules_number {
@@ -56,8 +56,8 @@ impl Shared {
         }
     }
 
-    /// Closes the links whose credentials do not hold any more. Ends when the rules change again,
-    /// because another task takes over then.
+    /// Closes the links whose credentials are no longer valid. Stops if the rules change again,
+    /// because another task then takes over.
     async fn judge_links(self: Rc<Self>, family: Family, rules: Arc<Cluster>, number: u64) {
         let all = match family {
             Family::Routes => self.membership().borrow().credentials(),
@@ -65,7 +65,8 @@ impl Shared {
         };
         for credentials in all {
             let why = if credentials.is_pinned(&rules) {
-                // Not behind `passwords`: the guesses of strangers must not delay this.
+                // Bypass the `passwords` semaphore, so that strangers' password guesses cannot
+                // delay this.
                 let judged = credentials.clone();
                 let rules = Arc::clone(&rules);
                 let is_admitted = spawn_blocking(move || judged.is_admitted(&rules)).await;

@@ -1,7 +1,7 @@
-//! Connects to the first of several places that answers. *Control path.*
+//! Connects to the first of several addresses that responds. *Control path.*
 //!
-//! A host that is down may drop packets instead of refusing them. Attempts therefore overlap, as in
-//! RFC 8305, so that such a host delays neither the others nor its own return.
+//! A host that is down may drop packets rather than refuse them. Attempts therefore overlap, as in
+//! RFC 8305, so that such a host delays neither the other hosts nor its own reconnection.
 
 use super::connection::Broken;
 use futures_lite::future::or;
@@ -10,15 +10,16 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// The head start of an attempt before the next one.
+/// Maximum delay between the starts of two attempts.
 const HEAD_START_MAX: Duration = Duration::from_millis(250);
-/// All attempts begin within this time.
+/// All attempts start within this time.
 const BEGUN_WITHIN: Duration = Duration::from_secs(1);
-/// The kernel repeats a SYN after one second. Its later pauses may double.
+/// Interval between fresh attempts. The kernel retransmits a SYN after one second, but may then
+/// back off exponentially.
 const RENEWED_EVERY: Duration = Duration::from_secs(2);
 
-/// The first attempt that succeeds, with its index. The others are dropped. If all fail, it is
-/// the first one that was answered, or else the first one.
+/// Returns the first attempt that succeeds, with its index, and cancels the others. If all fail,
+/// returns the first that got a response, or else the first.
 pub(super) async fn first_of<T>(
     attempts: impl ExactSizeIterator<Item = impl Future<Output = Result<T, Broken>>>,
 ) -> (usize, Result<T, Broken>) {
@@ -57,8 +58,8 @@ pub(super) async fn first_of<T>(
     (index, Err(broken))
 }
 
-/// Waits for an attempt, and begins fresh ones beside it while it has no answer. The first one
-/// stays, because a slow link may need all its time.
+/// Awaits an attempt, and periodically starts a fresh one alongside it. The first attempt is kept,
+/// because a slow link may need its full time.
 pub(super) async fn renewing<F: Future>(attempt: impl Fn() -> F) -> F::Output {
     let fresh = async {
         sleep(RENEWED_EVERY).await;
@@ -88,7 +89,7 @@ mod tests {
             .block_on(task)
     }
 
-    /// `None` never answers.
+    /// An attempt with the given outcome. `None` never completes.
     async fn attempt(outcome: Option<Outcome>) -> Outcome {
         match outcome {
             Some(outcome) => outcome,

@@ -1,4 +1,4 @@
-//! The `tls` blocks of routes, gateways and remotes, ready for handshakes. *At start and on
+//! The `tls` blocks of routes, gateways and remotes, loaded for use in handshakes. *At start and on
 //! reload*, on the main thread, and on the threads that watch their files.
 
 use std::collections::BTreeMap;
@@ -8,18 +8,18 @@ use trunkline_configuration::config::{Gateway, Leafnodes, Options, Tls};
 use trunkline_net::tls_files::{self, connector};
 use trunkline_protocols::wire::tls::{Acceptor, Connector};
 
-/// TLS of all links.
+/// The TLS configuration of all links.
 #[derive(Clone, Debug, Default)]
 pub struct Certificates {
     pub(super) routes: Option<BothEnds>,
     pub(super) gateways: Option<BothEnds>,
-    /// For the dials of configured clusters, by name.
+    /// Connectors for the configured remote gateways, by cluster name.
     pub(super) of_clusters: BTreeMap<String, Arc<Connector>>,
-    /// In the order of the remotes.
+    /// In the order of the leaf node remotes.
     pub(super) of_remotes: Vec<OfRemote>,
 }
 
-/// One block, for a port and for dials.
+/// One `tls` block, for both accepting and dialling.
 #[derive(Clone, Debug)]
 pub(super) struct BothEnds {
     pub(super) acceptor: Arc<Acceptor>,
@@ -33,7 +33,7 @@ pub(super) struct OfRemote {
 }
 
 impl Certificates {
-    /// The ports for routes and for gateways, if they have TLS.
+    /// The acceptors of the route and gateway ports, if they use TLS.
     pub fn acceptors(&self) -> impl Iterator<Item = (&'static str, &Acceptor)> {
         let both = [("routes", &self.routes), ("gateways", &self.gateways)];
         both.into_iter()
@@ -49,10 +49,10 @@ impl Certificates {
             .any(|connector| connector.revocations.is_some())
     }
 
-    /// Reads the files of the blocks that are due. The other blocks stay as they are.
+    /// Loads the files of the blocks for which `is_due` holds, leaving the others unchanged.
     ///
     /// # Errors
-    /// The first fault, with the name of its file or option.
+    /// The first error, with the name of its file or option.
     pub fn read(
         &mut self,
         options: &Options,
@@ -73,8 +73,8 @@ impl Certificates {
         Ok(())
     }
 
-    /// Takes over the blocks that `renewed` has read with the same options. The other blocks stay
-    /// as they are.
+    /// Adopts the blocks that `renewed` has loaded from the same options, leaving the others
+    /// unchanged.
     pub fn renew(&mut self, renewed: Certificates) {
         self.routes = renewed.routes.or_else(|| self.routes.take());
         self.gateways = renewed.gateways.or_else(|| self.gateways.take());

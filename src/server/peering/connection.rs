@@ -1,5 +1,5 @@
-//! A connection to another server during its handshake: lines over a socket, through the stages
-//! that it will have on its shard. *Control path.*
+//! A connection to another server during its handshake. It exchanges protocol lines through the
+//! same stages that it will use on its shard. *Control path.*
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,32 +25,33 @@ use trunkline_protocols::wire::websocket::{
 use trunkline_runtime::directive::NewLink;
 
 const READ_BYTES: usize = 4096;
-/// Opened bytes that may wait: the largest block of S2, and the lines before it.
+/// Limit on buffered decoded bytes: the largest S2 block, plus the lines before it.
 const OPENED_BYTES_MAX: usize = 5 << 20;
-/// No message may come before the handshake is over.
+/// Parser limits that reject any message before the handshake is complete.
 const LIMITS: RouteLimits = RouteLimits {
     names_accounts: true,
     payload: 0,
     takes_uniform_batches: false,
 };
 
-/// Why a handshake has ended without a link.
+/// Why a handshake ended without a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Broken {
     Closed,
-    /// No server was reached, so the attempt has cost none any work.
+    /// No server was reached, so the attempt put no load on any.
     Unreachable(String),
-    /// The other server has sent `-ERR` with this text.
+    /// The peer sent `-ERR` with this text.
     Refused(String),
-    /// It has sent something that has no place here.
+    /// The peer sent an unexpected operation.
     Unexpected,
-    /// This server does not want the link, for this reason.
+    /// This server rejects the link, for the given reason.
     Unwanted(String),
     Failed(String),
 }
 
 impl Broken {
-    /// Whether a probe, a restart or a reload ends an accepted connection in this way.
+    /// Whether this is a normal way for a probe, a restart or a reload to end an accepted
+    /// connection.
     pub(super) fn is_expected(&self) -> bool {
         match self {
             Broken::Closed | Broken::Unreachable(_) | Broken::Unexpected => true,
@@ -60,7 +61,7 @@ impl Broken {
     }
 }
 
-/// The certificate of the other server, after a TLS handshake.
+/// The result of a TLS handshake: the peer's certificate, if any.
 type Shown = Result<Option<PeerCertificate>, Broken>;
 
 #[derive(Debug)]
@@ -72,7 +73,7 @@ pub(super) struct Connection {
     opened: Opened,
 }
 
-/// Bytes that have passed the stages, and that no operation has used.
+/// Decoded bytes that have passed through the stages, but have not been parsed yet.
 #[derive(Debug, Default)]
 struct Opened(Vec<u8>);
 
@@ -93,7 +94,7 @@ impl Reader for Opened {
 
 impl Connection {
     pub(super) fn new(socket: TcpStream, address: SocketAddr) -> Connection {
-        // The broker batches by itself. Nagle's algorithm would only add delay.
+        // The broker does its own batching, so Nagle's algorithm would only add latency.
         let _ = socket.set_nodelay(true);
         Connection {
             socket,
@@ -104,21 +105,22 @@ impl Connection {
         }
     }
 
-    /// Speaks TLS as a server. Returns the other server's certificate. `what` is the kind of link.
+    /// Performs the server side of a TLS handshake, and returns the peer's certificate. `what`
+    /// names the kind of link.
     pub(super) async fn accept_tls(&mut self, acceptor: &Arc<Acceptor>, what: &str) -> Shown {
         let handshake = TlsHandshake::new(acceptor);
         self.secure_within(acceptor.timeout(), handshake, Vec::new(), what)
             .await
     }
 
-    /// The same as a client that has dialled `host`.
+    /// Performs the client side of a TLS handshake with `host`.
     pub(super) async fn dial_tls(
         &mut self,
         connector: &Arc<Connector>,
         host: &str,
         what: &str,
     ) -> Shown {
-        // Bytes from before the handshake must not count as encrypted ones.
+        // Plaintext from before the handshake must not be mistaken for decrypted data.
         if !self.opened.0.is_empty() {
             return Err(Broken::Unexpected);
         }
@@ -141,7 +143,7 @@ impl Connection {
         Ok(secured.map_err(late)??.peer.into_iter().next())
     }
 
-    /// Finishes a TLS handshake, whose first message may be in `outgoing`.
+    /// Drives a TLS handshake to completion. `outgoing` may hold its first message.
     async fn secure(
         &mut self,
         mut handshake: TlsHandshake,
@@ -169,14 +171,14 @@ impl Connection {
         Ok(secured)
     }
 
-    /// From now on both directions are framed by S2. That includes what has come already.
+    /// Enables S2 framing in both directions, including for bytes that are already buffered.
     pub(super) fn compress(&mut self, s2: S2) -> Result<(), Broken> {
         self.stages.compress(s2);
         let mut framed = std::mem::take(&mut self.opened.0);
         self.open(&mut framed, Stages::open_decrypted)
     }
 
-    /// The same for the frames of a WebSocket.
+    /// Enables WebSocket framing in both directions, including for bytes that are already buffered.
     pub(super) fn frame(&mut self, framing: Framing) -> Result<(), Broken> {
         self.stages.frame(framing);
         let mut framed = std::mem::take(&mut self.opened.0);
@@ -204,10 +206,10 @@ impl Connection {
         Ok(self.socket.write_all(&sealed).await?)
     }
 
-    /// Says why the connection is closed.
+    /// Sends `-ERR` with the reason, and shuts the connection down.
     pub(super) async fn refuse(&mut self, why: &str) {
         let why = why.replace(['\r', '\n'], " ");
-        // The other end may have gone already.
+        // The peer may already be gone.
         let _ = self.send(format!("-ERR '{why}'\r\n").as_bytes()).await;
         let _ = self.socket.shutdown().await;
     }
@@ -224,7 +226,7 @@ impl Connection {
         connect.ok_or(Broken::Unexpected)
     }
 
-    /// Waits for `INFO`, and answers pings meanwhile.
+    /// Waits for `INFO`, answering pings in the meantime.
     pub(super) async fn expect_info(&mut self) -> Result<RouteInfo, Broken> {
         loop {
             let read = |op: RouteOp<'_>| match op {
@@ -242,7 +244,7 @@ impl Connection {
         }
     }
 
-    /// Waits until the other server begins with anything but an error. The bytes stay for the
+    /// Waits until the peer sends anything other than an error. The bytes stay buffered for the
     /// shard.
     pub(super) async fn expect_consent(&mut self) -> Result<(), Broken> {
         while self.opened.0.is_empty() {
@@ -251,7 +253,7 @@ impl Connection {
         self.check_refusal().await
     }
 
-    /// Fails if the next operation that has come is an error.
+    /// Fails if the next buffered operation is an error.
     pub(super) async fn check_refusal(&mut self) -> Result<(), Broken> {
         if self.opened.0.starts_with(b"-") {
             self.peek(|_| ()).await?;
@@ -259,15 +261,15 @@ impl Connection {
         Ok(())
     }
 
-    /// The socket of a connection that has read nothing.
+    /// Returns the socket of a connection that has not read anything.
     pub(super) fn into_socket(self) -> TcpStream {
         self.socket
     }
 
-    /// The connection for its shard.
+    /// Converts the connection into a link that can be handed to a shard.
     pub(super) fn into_link<Facts>(self, facts: Facts) -> io::Result<NewLink<Facts>> {
         let socket = self.socket.into_std()?;
-        // As the sockets that the ring accepts.
+        // Use blocking mode, like the sockets that the ring accepts.
         socket.set_nonblocking(false)?;
         Ok(NewLink {
             socket: socket.into(),
@@ -277,7 +279,7 @@ impl Connection {
         })
     }
 
-    /// Looks at the next operation. Also returns its length.
+    /// Parses the next operation without consuming it. Also returns its length.
     async fn peek<T>(&mut self, read: impl Fn(RouteOp<'_>) -> T) -> Result<(T, usize), Broken> {
         loop {
             match parser::parse(&self.opened.0, &LIMITS) {
@@ -312,7 +314,7 @@ impl Connection {
     ) -> Result<(), Broken> {
         let intake = through(&mut self.stages, bytes, &mut self.codec, &mut self.opened);
         match intake.end {
-            // An error before the end is still to be read.
+            // The buffer may still hold an error that the peer sent before closing.
             Some(StreamEnd::Closed) if !self.opened.0.is_empty() => Ok(()),
             Some(StreamEnd::Closed) => Err(Broken::Closed),
             Some(StreamEnd::Tls(text) | StreamEnd::Malformed(text)) => Err(Broken::Failed(text)),
@@ -327,8 +329,8 @@ impl Broken {
         Broken::Failed("i/o timeout".to_owned())
     }
 
-    /// Why an HTTP response is not the wanted one. With 502 to 504, a proxy or a load balancer says
-    /// that it reaches no server.
+    /// Classifies an unexpected HTTP response. Statuses 502 to 504 mean that a proxy or load
+    /// balancer cannot reach any server.
     pub(super) fn of_response(head: &[u8], why: String) -> Broken {
         match head.split(|byte| *byte == b' ').nth(1) {
             Some([b'5', b'0', b'2'..=b'4', ..]) => Broken::Unreachable(why),
@@ -340,7 +342,8 @@ impl Broken {
         matches!(self, Broken::Unreachable(_))
     }
 
-    /// A port that waits for TLS says nothing. `setting` would make this server begin with TLS.
+    /// The error for a port that sends nothing, which may be waiting for TLS. `setting` is the
+    /// option that would make this server start with TLS.
     pub(super) fn silent(has_begun: bool, setting: &str) -> Broken {
         if has_begun {
             Broken::late()

@@ -1,4 +1,4 @@
-//! What is said on a new connection between clusters, as nats-server says it. *Control path.*
+//! The gateway handshake, compatible with nats-server. *Control path.*
 //!
 //! ```text
 //! dialled server                     server that dials
@@ -25,10 +25,10 @@ use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::links::{DUPLICATE_NAME, GatewayDial, Introduction, LinkFacts};
 
 const WHAT: &str = "gateway";
-/// URLs whose attempts to connect may overlap.
+/// Maximum number of URLs that are dialled concurrently.
 const CANDIDATES_MAX: usize = 16;
 
-/// Speaks with a server of another cluster that has dialled this one.
+/// Runs the handshake for an inbound connection from another cluster.
 pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: SocketAddr) {
     let mut connection = Connection::new(socket, address);
     let address = connection.address;
@@ -46,7 +46,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
                 broken.is_expected(),
             );
             if matches!(broken, Broken::Unwanted(_) | Broken::Unexpected) {
-                // A peer that reads nothing does not get the text.
+                // Best effort: a peer that does not read never gets the error.
                 let _ = timeout(CONNECT_WITHIN, connection.refuse(&broken.to_string())).await;
             }
         }
@@ -97,9 +97,9 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
     facts.map_err(Broken::Unwanted)
 }
 
-/// Makes the link to another cluster.
+/// Establishes the outbound link to another cluster.
 pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
-    // A server that has answered says more than one that is down.
+    // Prefer the error from a server that responded over that from one that is down.
     let mut failure = String::new();
     let mut has_answer = false;
     let mut left: Vec<&RouteUrl> = dial.urls.iter().collect();
@@ -122,7 +122,7 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
             Ok(connected) => join(&shared, &dial, url, connected).await,
             Err(broken) => Err(broken),
         };
-        // Another URL may lead to a link, or fail for another reason.
+        // Log this now, because another URL may succeed, or fail for a different reason.
         if let Err(Broken::Unwanted(why) | Broken::Refused(why)) = &joined
             && why.starts_with(DUPLICATE_NAME)
         {

@@ -1,4 +1,4 @@
-//! What is said on a new connection for a route, as nats-server says it. *Control path.*
+//! The route handshake, compatible with nats-server. *Control path.*
 //!
 //! ```text
 //! dialled server                     server that dials
@@ -28,9 +28,10 @@ use trunkline_protocols::wire::tls::peer::PeerCertificate;
 use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::links::{Dial, DialFailure, Introduction, LinkFacts, Refusal};
 
-/// For connecting to one address.
+/// Timeout for connecting to one address.
 pub(super) const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// For all that follows TLS on a dialled connection, and the login on an accepted one.
+/// Timeout for the rest of the handshake: after TLS on an outbound connection, and after `CONNECT`
+/// on an inbound one.
 pub(super) const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 pub(super) const NOT_AUTHORIZED: &str = "Authorization Violation";
 
@@ -40,15 +41,15 @@ enum Welcomed {
     Replicas(Box<replica_link::Agreed>),
 }
 
-/// Why an accepted connection becomes no link.
+/// Why an accepted connection did not become a link.
 enum Failure {
     Broken(Broken),
-    /// The other server is told this.
+    /// An error whose text is sent to the peer.
     Told(String),
     Refused(Refusal),
 }
 
-/// Speaks with a server that has dialled this one.
+/// Runs the handshake for an inbound connection.
 pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: SocketAddr) {
     let mut connection = Connection::new(socket, address);
     let address = connection.address;
@@ -62,7 +63,8 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
                     Level::Debug,
                     format!("{address} - Replica link refused: {broken}"),
                 );
-                // Such a link races with the route to its server, and is dialled again.
+                // A replica link races with the route to its server, and is dialled again if it
+                // loses.
                 shared.count_refusal(address, &broken.to_string(), true);
             }
             return;
@@ -77,7 +79,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
     };
     shared.note_refusal("Route", address, &text, is_expected);
     if is_told {
-        // A peer that reads nothing does not get the text.
+        // Best effort: a peer that does not read never gets the error.
         let _ = timeout(CONNECT_WITHIN, connection.refuse(&text)).await;
     }
 }
@@ -135,7 +137,7 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<Welcome
     timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)?
 }
 
-/// Greets, and waits for `CONNECT`. Also returns how long that took.
+/// Sends `INFO` and waits for `CONNECT`. Also returns the round-trip time.
 async fn read_login(
     shared: &Shared,
     connection: &mut Connection,
@@ -170,7 +172,7 @@ async fn check_login(
     Err(Failure::Told(text.to_owned()))
 }
 
-/// Makes one link to the server at an address.
+/// Establishes one outbound link to the server at the dial's address.
 pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
     shared.log(
         Level::Debug,
@@ -186,7 +188,8 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
             Ok((connection, facts)) => return shared.hand_over(connection, facts),
             Err(failure) => failure,
         };
-        // A name may stand for all servers of the cluster.
+        // A name may resolve to all servers of the cluster, so try its other addresses unless
+        // rejected.
         if matches!(failure, DialFailure::Refused(_)) {
             break;
         }
@@ -194,7 +197,7 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
     shared.change(|membership, now| membership.dial_failed(dial.id, &failure, now));
 }
 
-/// The addresses to try. A name is looked up anew each time.
+/// The addresses to try. A host name is resolved again for each dial.
 async fn addresses(shared: &Shared, dial: &Dial) -> Result<Vec<SocketAddr>, String> {
     if let Some(address) = dial.address {
         return Ok(vec![address]);
@@ -228,7 +231,7 @@ async fn join(
     certificate: Option<PeerCertificate>,
 ) -> Result<Introduction, DialFailure> {
     let info = connection.expect_info().await?;
-    // Another kind of port must not get the password of the route.
+    // Never send the route's password to another kind of port.
     let port = info.port_kind();
     if port != PortKind::Route {
         return Err(DialFailure::Refused(format!(
@@ -237,7 +240,7 @@ async fn join(
     }
     let greeted = shared.change(|membership, now| membership.greeted(dial.id, &info, now));
     if matches!(greeted, Err(DialFailure::Refused(_))) {
-        // The dial has failed, whatever the other server does.
+        // The dial has failed, regardless of the peer's response.
         let _ = timeout(
             CONNECT_WITHIN,
             show_conflict(shared, dial, &info, connection),
@@ -250,7 +253,7 @@ async fn join(
     connection.send(&login(&own, &dial.url).line()).await?;
     if let Some(s2) = stage_for(compression) {
         connection.send(&own.line()).await?;
-        // A server that refuses the login says so without S2.
+        // A server that rejects the login sends its error uncompressed.
         connection.expect_consent().await?;
         connection.compress(s2)?;
         connection.expect_info().await?;
@@ -273,7 +276,8 @@ async fn join(
     })
 }
 
-/// Says as much as a dialled server needs to find a conflict of names itself, and to log it.
+/// Sends just enough of the handshake for the dialled server to detect and log the name conflict
+/// itself.
 async fn show_conflict(
     shared: &Shared,
     dial: &Dial,
@@ -307,8 +311,8 @@ pub(super) fn login(own: &RouteInfo, url: &RouteUrl) -> RouteConnect {
     }
 }
 
-/// Speaks TLS if the cluster has it: as a client with the host that was dialled, or as a server.
-/// Returns the certificate of the other server.
+/// Performs the TLS handshake if the cluster uses TLS: as the client if `dialled` names a host, and
+/// otherwise as the server. Returns the peer's certificate.
 pub(super) async fn secure(
     shared: &Shared,
     connection: &mut Connection,

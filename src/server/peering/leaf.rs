@@ -1,4 +1,4 @@
-//! What a leaf node says when it dials, as nats-server says it. *Control path.*
+//! The outbound leaf node handshake, compatible with nats-server. *Control path.*
 //!
 //! ```text
 //! hub                                leaf node
@@ -38,9 +38,9 @@ use trunkline_protocols::wire::websocket::framing::Framing;
 use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::links::{HubDial, Introduction};
 
-/// Makes the link of a remote.
+/// Establishes the link to a remote.
 pub(super) fn dial(shared: Rc<Shared>, mut dial: HubDial) -> impl Future<Output = ()> {
-    // A reload may give the place to another remote before the task runs.
+    // Look this up now, because a reload may reassign the index before the task runs.
     let tls = shared.tls.borrow().of_remotes.get(dial.index).cloned();
     async move {
         let joined = join(&shared, &mut dial, tls.unwrap_or_default()).await;
@@ -50,7 +50,7 @@ pub(super) fn dial(shared: Rc<Shared>, mut dial: HubDial) -> impl Future<Output 
                 let facts = shared.hubs.borrow_mut().dialled(&dial, met, now);
                 if let Some(facts) = facts {
                     shared.hand_over(connection, facts);
-                    // New lists may have come during the dial.
+                    // New revocation lists may have been loaded during the dial.
                     shared.close_revoked_hubs();
                     shared.settle();
                 }
@@ -102,7 +102,7 @@ async fn connect(
     }
 }
 
-/// Sets up TLS and WebSocket. Returns the first `INFO`, and the certificate of the hub.
+/// Sets up TLS and WebSocket. Returns the first `INFO`, and the hub's certificate.
 async fn greet(
     shared: &Shared,
     dial: &HubDial,
@@ -149,7 +149,7 @@ async fn greet(
     Ok((info, certificate))
 }
 
-/// Without a `tls` block, the authorities of the system count.
+/// Performs the TLS handshake. Without a `tls` block, the system's root certificates are trusted.
 async fn secure(
     dial: &HubDial,
     connector: Option<Arc<Connector>>,
@@ -218,7 +218,7 @@ async fn log_in(
     while is_answered && !info.connect_info {
         info = connection.expect_info().await?;
     }
-    // nats-server refuses an old version right behind that `INFO`.
+    // nats-server rejects an old version immediately after that `INFO`.
     connection.check_refusal().await?;
     info.headers &= own.headers;
     Ok(Introduction {
@@ -233,7 +233,7 @@ async fn log_in(
 fn login(own: &RouteInfo, dial: &HubDial, compression: Compression) -> LeafConnect {
     let remote = &dial.remote;
     let login = dial.url.login.clone().unwrap_or_default();
-    // A name without a password may be a token.
+    // A user name without a password may be a token.
     let token = Some(login.user.clone()).filter(|_| login.password.is_empty());
     LeafConnect {
         version: own.version.clone(),
@@ -258,14 +258,14 @@ fn login(own: &RouteInfo, dial: &HubDial, compression: Compression) -> LeafConne
     }
 }
 
-/// The key of a user, and its token if it has one.
+/// A user's nkey, and its JWT if it has one.
 struct Signer {
     key: KeyPair,
     token: Option<String>,
 }
 
 impl Signer {
-    /// A file is read for each dial, so a new token needs no reload.
+    /// Loads the credentials. The file is read for each dial, so a new token needs no reload.
     async fn load(proof: Option<LeafProof>) -> Result<Option<Signer>, Broken> {
         let read = match proof {
             None => return Ok(None),
@@ -298,7 +298,7 @@ impl Signer {
     }
 }
 
-/// Runs work that reads files on another thread.
+/// Runs `work`, which reads files, on a blocking thread.
 async fn with_files<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, Broken> {

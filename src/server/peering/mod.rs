@@ -1,29 +1,30 @@
-//! The thread that makes the links to other servers. *Control path.*
+//! The thread that establishes links to other servers. *Control path.*
 //!
-//! It accepts on the ports for routes and gateways, dials routes, gateways and hubs, and speaks
-//! TLS, the login and `INFO`. `routing::links` decides. Then the connection goes to its shard, with
-//! its stages and the bytes that have come meanwhile. So a shard never waits for DNS, and sees no
-//! server that has not logged in, apart from leaf nodes (docs/decisions/0016).
+//! It accepts on the route and gateway ports, dials routes, gateways and hubs, and performs TLS,
+//! the login and the `INFO` exchange. `routing::links` makes the decisions. The connection is then
+//! handed to its shard, with its stages and any bytes already received. A shard therefore never
+//! waits for DNS, and sees no unauthenticated server, apart from leaf nodes (docs/decisions/0016).
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `handshakes` | what is said on a new route, in both roles |
-//! | `gateway` | the same between clusters |
-//! | `replica_link` | what is said on a new link for the frames of streams |
-//! | `leaf` | what a leaf node says when it dials |
-//! | `tunnel` | its way through an HTTP proxy |
-//! | `admission` | which servers are let in, also after a reload |
+//! | `handshakes` | the route handshake, in both roles |
+//! | `gateway` | the gateway handshake, in both roles |
+//! | `replica_link` | the handshake of a link that replicates streams |
+//! | `leaf` | the outbound leaf node handshake |
+//! | `tunnel` | a leaf node's tunnel through an HTTP proxy |
+//! | `admission` | authenticates servers, and again after a reload |
 //! | `certificates` | the `tls` blocks of all of these |
 //! | `revocation` | closes the links whose certificates are revoked |
-//! | `attempts` | connects to the first of several places that answers |
-//! | `names` | look-ups of host names |
-//! | `connection` | lines over a socket, through TLS, WebSocket and S2 |
+//! | `attempts` | connects to the first of several addresses that responds |
+//! | `names` | DNS lookups |
+//! | `connection` | protocol lines over a socket, through TLS, WebSocket and S2 |
 //!
 //! Invariants
-//! - Each handshake has a time limit, and their number is limited. A new one ends the oldest.
-//! - A shard gets a link before any order about that link.
-//! - A reload that changes which servers are let in applies to all links. Those that exist are
-//!   judged again, and a handshake that has begun before it makes no link.
+//! - Every handshake has a timeout, and their number is bounded. At the limit, a new one evicts the
+//!   oldest.
+//! - A shard receives a link before any command about that link.
+//! - A reload that changes the admission rules applies to all links. Existing links are rechecked,
+//!   and a handshake that started before the reload fails.
 
 mod admission;
 mod attempts;
@@ -73,28 +74,28 @@ use trunkline_runtime::doorbell::Doorbells;
 
 pub use certificates::Certificates;
 
-/// Accepted connections of one port whose handshakes are not over.
+/// Maximum number of inbound handshakes in progress per port.
 const HANDSHAKES_MAX: usize = 256;
-/// How long to wait for a full mailbox, or after an error of accept.
+/// Retry delay after a full mailbox or an accept error.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
-/// Changes of the cluster within this time reach the clients as one `INFO`.
+/// Cluster changes within this interval are coalesced into one `INFO` for clients.
 const CHANGES_EVERY: Duration = Duration::from_millis(50);
-/// Errors of servers that have not logged in: the log has one in this time. The others are debug
-/// lines.
+/// Rate limit for errors from unauthenticated servers. One per interval is logged as an error, and
+/// the rest at debug level.
 const STRANGERS_LOGGED_EVERY: Duration = Duration::from_millis(100);
 
-/// What the configuration says. A reload adds or removes neither `cluster` nor `gateway`.
+/// The thread's configuration. A reload can neither add nor remove `cluster` or `gateway`.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// What this server says of itself on every kind of link.
+    /// This server's `INFO` fields that are common to all kinds of link.
     pub own: RouteInfo,
     pub cluster: Option<links::Setup>,
     pub gateway: Option<GatewaySetup>,
     pub leafnodes: Leafnodes,
-    /// What the shards are told without `cluster`.
+    /// The topology reported to the shards when there is no `cluster`.
     pub topology: Topology,
     pub tls: Certificates,
-    /// New links are spread over so many shards. No reload changes it.
+    /// Number of shards over which new links are spread. A reload cannot change it.
     pub shards: u8,
 }
 
@@ -106,15 +107,15 @@ pub struct Dependencies {
     pub bells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
-    /// What the shards report of their links. The links limit how much that is.
+    /// Link events from the shards. The channel is unbounded, because the links limit their volume.
     pub news: UnboundedReceiver<(ClientNumber, LinkNews)>,
     pub secrets: Secrets,
 }
 
-/// The other servers, for clients and for the monitor.
+/// A snapshot of the other servers, for clients and for the monitor.
 pub type Survey = (Topology, MeshStatus);
 
-/// The supervisor's end. The thread ends when this is dropped.
+/// The supervisor's handle to the peering thread, which exits when this is dropped.
 #[derive(Debug)]
 pub struct Peering(UnboundedSender<Order>);
 
@@ -126,10 +127,10 @@ enum Order {
 }
 
 impl Peering {
-    /// Starts the thread. It calls `changed` when its survey has changed.
+    /// Starts the thread, which calls `changed` whenever its snapshot changes.
     ///
     /// # Errors
-    /// When the thread cannot be started.
+    /// If the thread cannot be spawned.
     pub fn start(
         setup: Setup,
         dependencies: Dependencies,
@@ -170,13 +171,13 @@ impl Peering {
         Ok(Peering(sender))
     }
 
-    /// The shards have a new configuration.
+    /// Applies a new configuration, which the shards already have.
     pub fn reload(&self, setup: Setup) {
         // The thread lives as long as `self`.
         let _ = self.0.send(Order::Reload(Box::new(setup)));
     }
 
-    /// Only certificate files have changed.
+    /// Installs new certificates, when only their files have changed.
     pub fn renew_certificates(&self, tls: Certificates) {
         let _ = self.0.send(Order::Certificates(Box::new(tls)));
     }
@@ -186,7 +187,8 @@ impl Peering {
     }
 }
 
-/// What the tasks of the thread share. [`Shared::settle`] follows each change of a state machine.
+/// State shared by the thread's tasks. [`Shared::settle`] must be called after each change to a
+/// state machine.
 #[derive(Debug)]
 struct Shared {
     membership: Option<RefCell<Membership>>,
@@ -194,19 +196,19 @@ struct Shared {
     hubs: RefCell<Hubs>,
     placement: RefCell<Placement>,
     own: RefCell<RouteInfo>,
-    /// Counts without a membership.
+    /// Used only when there is no membership.
     topology: RefCell<Topology>,
     tls: RefCell<Certificates>,
     mail: UnboundedSender<(ShardId, Directive)>,
     bells: Doorbells,
     names: Names,
-    /// For the task that dials, and for the one that reports.
+    /// Wakes the dialling task (index 0) and the reporting task (index 1).
     has_changed: [Notify; 2],
-    /// One password is compared at a time, so guesses take one core at most.
+    /// Allows one password check at a time, so that guessing can occupy at most one core.
     passwords: Arc<Semaphore>,
-    /// Counts the changes of which servers are let in.
+    /// Incremented on each change to the admission rules.
     rules_number: Cell<u64>,
-    /// Counts those of them after which all logins are judged again.
+    /// Incremented on each such change that requires all logins to be rechecked.
     judgement_number: Cell<u64>,
     stranger_logged_at: Cell<Option<Now>>,
     secrets: RefCell<Secrets>,
@@ -251,26 +253,26 @@ impl Shared {
         }
     }
 
-    /// For the handshakes of routes.
+    /// The membership, for route handshakes. Panics without a cluster.
     fn membership(&self) -> &RefCell<Membership> {
         let membership = self.membership.as_ref();
         membership.expect("only a server in a cluster has routes")
     }
 
-    /// For the handshakes of gateways.
+    /// The gateway state, for gateway handshakes. Panics without a `gateway` block.
     fn gateways(&self) -> &RefCell<Gateways> {
         let gateways = self.gateways.as_ref();
         gateways.expect("only a server with a gateway block has gateways")
     }
 
-    /// Changes the membership, and does what follows from that.
+    /// Applies `act` to the membership, and executes the resulting effects.
     fn change<T>(&self, act: impl FnOnce(&mut Membership, Now) -> T) -> T {
         let result = act(&mut self.membership().borrow_mut(), self.clock.now());
         self.settle();
         result
     }
 
-    /// Tells the state machines of each other, and does what they ask for.
+    /// Propagates state between the state machines, and executes their effects.
     fn settle(&self) {
         let mut hubs = self.hubs.borrow_mut();
         let mut gateways = self.gateways.as_ref().map(RefCell::borrow_mut);
@@ -300,11 +302,12 @@ impl Shared {
     }
 
     fn post(&self, shard: ShardId, directive: Directive) {
-        // The task that delivers lives as long as the thread.
+        // The delivery task lives as long as the thread.
         let _ = self.mail.send((shard, directive));
     }
 
-    /// Gives a link to its shard. A new server of the cluster hears of the other clusters.
+    /// Hands a link to its shard. A server that is new to the cluster is also sent the gateway
+    /// gossip.
     fn hand_over(&self, connection: Connection, facts: LinkFacts) {
         let link = Link {
             shard: self.placement.borrow_mut().place(&facts),
@@ -322,7 +325,7 @@ impl Shared {
         self.settle();
     }
 
-    /// Connects to the first address of a host that answers. Also returns how long that took.
+    /// Connects to the first address of `host` that responds. Also returns the round-trip time.
     async fn connect(
         &self,
         host: &str,
@@ -354,7 +357,7 @@ impl Shared {
         connected.map_err(|_| Broken::late())?
     }
 
-    /// Logs an error that any host on the network can cause.
+    /// Logs, with rate limiting, an error that any host on the network can cause.
     fn log_of_stranger(&self, text: String) {
         let now = self.clock.now();
         let last = self.stranger_logged_at.get();
@@ -366,7 +369,7 @@ impl Shared {
         self.log(level, text);
     }
 
-    /// Logs and counts a connection that becomes no link. `what` is the kind of link.
+    /// Logs and counts a rejected connection. `what` names the kind of link.
     fn note_refusal(&self, what: &str, address: SocketAddr, why: &str, is_expected: bool) {
         self.log_of_stranger(format!("{address} - {what} refused: {why}"));
         self.count_refusal(address, why, is_expected);
@@ -449,7 +452,7 @@ impl Shared {
         }
     }
 
-    /// Each state machine knows its own links by their numbers.
+    /// Passes a link event to all state machines. Each recognizes its own links by number.
     fn hear(&self, number: ClientNumber, news: LinkNews) {
         let now = self.clock.now();
         if matches!(news, LinkNews::Ended { .. }) {
@@ -484,7 +487,7 @@ impl Shared {
         }
     }
 
-    /// Begins the dials that are due. Returns when the next one is.
+    /// Starts the dials that are due, and returns the deadline of the next one.
     fn begin_dials(self: &Rc<Self>, now: Now) -> Option<Now> {
         let mut hubs = self.hubs.borrow_mut();
         while let Some(dial) = hubs.next_dial(now) {
@@ -533,7 +536,7 @@ impl Shared {
         (topology, status)
     }
 
-    /// `what` names the kind of the links for the log.
+    /// Accepts connections, and runs `greet` for each. `what` names the kind of link for the log.
     async fn accept<F: Future<Output = ()> + 'static>(
         self: Rc<Self>,
         socket: OwnedFd,
@@ -568,7 +571,7 @@ impl Shared {
     }
 }
 
-/// Gives directives to their shards, in their order.
+/// Delivers directives to their shards in order, retrying while a mailbox is full.
 async fn deliver(mut directives: UnboundedReceiver<(ShardId, Directive)>, bells: Doorbells) {
     while let Some((shard, directive)) = directives.recv().await {
         let mut waiting = bells.tell(shard, directive);

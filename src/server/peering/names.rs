@@ -1,12 +1,12 @@
-//! Looks up the host names of other servers. *Control path.*
+//! Resolves the host names of other servers. *Control path.*
 //!
-//! The system's resolver blocks, and cannot be interrupted. So each look-up has a thread of its
-//! own, and nothing else waits for these threads.
+//! The system resolver blocks and cannot be cancelled. Each lookup therefore gets its own thread,
+//! and nothing else waits for these threads.
 //!
 //! Invariants
-//! - A name has one look-up at a time, however often it is dialled.
-//! - An answer that comes too late for one dial serves the next one. Any other dial looks the name
-//!   up anew.
+//! - There is at most one lookup per name at a time, however often the name is dialled.
+//! - A result that arrives too late for one dial is used by the next. Any other dial starts a fresh
+//!   lookup.
 
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use std::cell::RefCell;
@@ -18,31 +18,31 @@ use tokio::time::timeout;
 use trunkline_base::clock::Now;
 use trunkline_os::clock::Clock;
 
-/// How long a dial waits for an answer. Then it fails, and makes room for other dials.
+/// How long a dial waits for a lookup. It then fails, which frees its slot for other dials.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// How long an answer waits for a dial. Longer than the longest pause between dials.
+/// How long an unused result is kept. Longer than the longest delay between dials.
 const KEPT_FOR: Duration = Duration::from_secs(60);
-/// Look-ups under way.
+/// Maximum number of concurrent lookups.
 const THREADS_MAX: usize = 128;
 
-/// Addresses of one name that a dial tries.
+/// Maximum number of addresses that a dial tries per name.
 const ADDRESSES_MAX: usize = 8;
 
 /// The addresses of a name, or why there are none.
 type Found = Result<Vec<SocketAddr>, String>;
-/// Has the answer and its time, once the thread has ended.
+/// Yields the result and its time once the lookup thread has finished.
 type LookUp = watch::Receiver<Option<(Found, Now)>>;
 
-/// The look-ups whose answers no dial has taken.
+/// The lookups whose results no dial has consumed yet.
 #[derive(Debug, Default)]
 pub(super) struct Names(RefCell<BTreeMap<String, LookUp>>);
 
 impl Names {
-    /// The addresses of a host, which is a name or an address. The first of them changes from one
-    /// dial to the next.
+    /// Resolves `host`, which is a name or an IP address. The result is rotated, so that successive
+    /// dials start with different addresses.
     ///
     /// # Errors
-    /// Why there is none, in Go's words.
+    /// Why there is no address, worded as in Go.
     pub(super) async fn resolve(&self, host: &str, port: u16, clock: Clock) -> Found {
         if let Ok(address) = host.parse() {
             return Ok(vec![SocketAddr::new(address, port)]);

@@ -1,4 +1,5 @@
-//! The handshake of a replica link. It begins as a route does, on the same port. *Control path.*
+//! The handshake of a replica link. It starts like that of a route, on the same port. *Control
+//! path.*
 //!
 //! ```text
 //! dialled server                     server that dials
@@ -20,15 +21,15 @@ use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::links::{Introduction, LinkNews, Refusal, ReplicaDial};
 use trunkline_runtime::directive::Directive;
 
-/// A connection that has only to be given to its shard.
+/// The result of a completed handshake, ready to be handed to its shard.
 pub(super) struct Agreed {
     met: Introduction,
-    /// The shard here, and the one there.
+    /// The local shard and the remote shard.
     shards: [u8; 2],
     rules_number: u64,
 }
 
-/// Answers a server that has logged in, and has asked for a link between the shards `asked`.
+/// Responds to an authenticated server that has requested a link between the shards `asked`.
 pub(super) async fn welcome(
     shared: &Shared,
     connection: &mut Connection,
@@ -49,7 +50,7 @@ pub(super) async fn welcome(
     })
 }
 
-/// Makes one replica link.
+/// Establishes one outbound replica link.
 pub(super) async fn dial(shared: Rc<Shared>, dial: ReplicaDial) {
     let joined = join(&shared, &dial).await;
     let made = joined.and_then(|(connection, agreed)| hand_over(&shared, connection, agreed));
@@ -63,7 +64,7 @@ async fn join(shared: &Shared, dial: &ReplicaDial) -> Result<(Connection, Agreed
     let certificate = secure(shared, &mut connection, Some(&dial.url.host)).await?;
     let greetings = async {
         let info = connection.expect_info().await?;
-        // Any other server must not get the password of the route.
+        // Never send the route's password to a different server.
         if info.port_kind() != PortKind::Route || info.server_id != dial.server_id {
             return Err(Broken::Failed("another server has answered".to_owned()));
         }
@@ -101,7 +102,8 @@ async fn join(shared: &Shared, dial: &ReplicaDial) -> Result<(Connection, Agreed
     Ok((connection, agreed))
 }
 
-/// Lists a link and gives it to its shard, with no wait between: no order about it comes first.
+/// Registers a link and hands it to its shard without yielding in between, so that no command about
+/// the link can overtake it.
 pub(super) fn hand_over(
     shared: &Shared,
     connection: Connection,

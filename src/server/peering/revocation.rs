@@ -1,8 +1,8 @@
 //! Closes the links to servers whose certificates are revoked. *After a reload, and after new
 //! certificate files.*
 //!
-//! A link is judged by the lists of the `tls` block that it was made with. The shards judge the
-//! leaf nodes that have dialled this server, as they judge clients.
+//! A link is checked against the revocation lists of the `tls` block that it was established with.
+//! The shards check inbound leaf nodes, in the same way as clients.
 
 use super::Shared;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::links::Dismissal;
 
 impl Shared {
-    /// Judges all links. [`Shared::settle`] has to follow.
+    /// Checks all links. [`Shared::settle`] must be called afterwards.
     pub(super) fn close_revoked_links(&self) {
         let tls = self.tls.borrow();
         if !tls.has_revocations() {
             return;
         }
-        // A handshake that is under way has the old lists.
+        // Invalidate the handshakes in progress, which use the old lists.
         self.rules_number.set(self.rules_number.get() + 1);
         if let Some(membership) = &self.membership {
             let connector = tls.routes.as_ref().map(|both| &both.connector);
@@ -38,7 +38,7 @@ impl Shared {
         self.close_revoked_hubs();
     }
 
-    /// Judges the links of remotes. [`Shared::settle`] has to follow.
+    /// Checks the links to leaf node remotes. [`Shared::settle`] must be called afterwards.
     pub(super) fn close_revoked_hubs(&self) {
         let tls = self.tls.borrow();
         self.hubs.borrow_mut().close_revoked(|index, shown| {

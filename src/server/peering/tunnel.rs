@@ -1,7 +1,7 @@
-//! The way of a leaf node through an HTTP proxy. *Control path.*
+//! Tunnels a leaf node connection through an HTTP proxy. *Control path.*
 //!
-//! A connection has one stage for TLS, which is for its hub. So this thread keeps the TLS of an
-//! `https://` proxy, and passes the bytes on through a pair of sockets.
+//! A connection has only one TLS stage, which is needed for the hub. This thread therefore
+//! terminates the TLS of an `https://` proxy itself, and relays the bytes through a socket pair.
 
 use super::Shared;
 use super::connection::{Broken, Connection};
@@ -19,7 +19,7 @@ use trunkline_configuration::config::leafnodes::{HttpProxy, LeafUrl};
 use trunkline_protocols::wire::tls::Connector;
 use trunkline_protocols::wire::websocket::dial::{check_tunnel, tunnel_request};
 
-/// A connection to `url`, and the time that the proxy took to make it.
+/// Opens a tunnel to `url`. Also returns how long the proxy took to establish it.
 pub(super) async fn open(
     shared: &Shared,
     proxy: &HttpProxy,
@@ -48,7 +48,7 @@ pub(super) async fn open(
         connection.expect_head().await
     };
     let response = timeout(within, exchange).await;
-    // A proxy is silent while the hub's host is.
+    // A proxy does not respond while the hub's host does not.
     let response = response.unwrap_or_else(|_| Err(Broken::late()));
     let failed = |why| Broken::Unreachable(format!("failed to read proxy response: {why}"));
     let response = response.map_err(failed)?;
@@ -56,7 +56,8 @@ pub(super) async fn open(
     Ok((connection, shared.clock.now().since(began)))
 }
 
-/// Speaks TLS with the proxy. Returns a connection for the plain bytes.
+/// Performs the TLS handshake with the proxy. Returns a connection that carries the decrypted
+/// bytes.
 async fn relay(outer: Connection, connector: &Connector, host: &str) -> Result<Connection, Broken> {
     let name = ServerName::try_from(host.to_owned());
     let name = name.map_err(|error| Broken::Failed(error.to_string()))?;
@@ -69,10 +70,10 @@ async fn relay(outer: Connection, connector: &Connector, host: &str) -> Result<C
         let (mut from_link, mut to_link) = ours.split();
         let inwards = copy(&mut from_proxy, &mut to_link);
         let outwards = copy(&mut from_link, &mut to_proxy);
-        // The link notices the end of its socket, and logs it.
+        // The link detects the closed socket, and logs it.
         let _ = or(inwards, outwards).await;
     });
-    // A connection only reads and writes, which is the same for both kinds of sockets.
+    // A connection only reads and writes, so a Unix socket can stand in for a TCP socket.
     let socket = TcpStream::from_std(OwnedFd::from(theirs.into_std()?).into())?;
     Ok(Connection::new(socket, address))
 }

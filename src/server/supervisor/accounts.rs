@@ -1,11 +1,12 @@
-//! Drives the account loader, in operator mode. *Control path*, on the main thread.
+//! Drives the account loader in operator mode. *Control path*, on the main thread.
 //!
-//! A change of accounts takes the way of a reload: shard 0 gets the new settings first, then the
-//! others. Changes that come meanwhile wait, and go together.
+//! Account changes are distributed like a reload: shard 0 gets the new settings first, then the
+//! others. Changes that arrive in the meantime are batched.
 //!
 //! Invariants
-//! - The server takes no token that no trusted operator has signed. nats-server stores it.
-//! - A token is in its file before it has an effect, and before the request is answered.
+//! - The server accepts only tokens signed by a trusted operator, whereas nats-server stores others
+//!   too.
+//! - A token is written to its file before it takes effect, and before the request is answered.
 
 use super::Broker;
 use crate::lookup::token_files;
@@ -34,17 +35,18 @@ pub(super) struct OperatorMode {
     loader: AccountLoader<Waiter>,
     source: Arc<TokenSource>,
     logger: Logger,
-    /// The second in which a failed fetch was logged last. Any stranger can cause one.
+    /// The second in which a failed fetch was last logged. Rate-limited, because any client can
+    /// cause one.
     warned_at: i64,
-    /// The accounts that the operator has just deleted, each with the second of that. Another
-    /// server may not have got the order yet, and would bring the token back.
+    /// Recently deleted accounts, with the second of their deletion. Another server may not have
+    /// received the deletion yet, and would otherwise restore the token.
     deleted_at: BTreeMap<String, i64>,
 }
 
-/// How long the token of a deleted account is taken from the operator only.
+/// For this long after a deletion, an account's token is accepted only from the operator.
 const DELETION_SECONDS: i64 = 60;
 
-/// What goes on when changes of accounts hold on all shards.
+/// Work that resumes once account changes are in effect on all shards.
 #[derive(Debug)]
 pub(super) enum Waiter {
     Login(WaitingLogin),
@@ -57,13 +59,14 @@ pub(super) enum Waiter {
 enum Origin {
     /// From an operator, who can correct it.
     Push,
-    /// From another server, on which it holds already. Its revocations must hold here too, so an
-    /// invalid mapping is only left out.
+    /// From another server, on which it is already in effect. Its revocations must apply here too,
+    /// so an invalid mapping is skipped rather than rejected.
     Server,
 }
 
 impl Broker<'_> {
-    /// Begins the fetches that the account loader wants, and brings its changes to the shards.
+    /// Starts the fetches that the account loader requests, and distributes its changes to the
+    /// shards.
     pub(super) fn advance_accounts(&mut self) {
         let (Some(mode), Some(lookups)) = (&mut self.operator_mode, &self.lookups) else {
             return;
@@ -85,12 +88,12 @@ impl Broker<'_> {
         }
         match settings.with_accounts(&changes.accounts, &changes.logins) {
             Ok(next) => self.distribute_settings(next, changes.waiters),
-            // The waiters get no answer, and time out.
+            // The waiters get no response, and time out.
             Err(error) => self.log(Level::Error, error.to_string()),
         }
     }
 
-    /// Lets waiters go on, whose changes hold on all shards.
+    /// Resumes the waiters whose changes are in effect on all shards.
     pub(super) fn release(&mut self, waiters: Vec<(Waiter, Outcome)>) {
         for (waiter, outcome) in waiters {
             match waiter {
@@ -105,10 +108,10 @@ impl Broker<'_> {
         }
     }
 
-    /// How long until the account loader has something to do by itself.
+    /// The time until the account loader's next deadline.
     pub(super) fn accounts_due_in(&self) -> Option<Duration> {
         let at = self.operator_mode.as_ref()?.loader.deadline()?;
-        // The time of day may be set meanwhile.
+        // Cap the wait, because the wall clock may be stepped in the meantime.
         let left = at.saturating_sub(unix_seconds()).clamp(0, 60);
         self.reloading
             .is_none()
@@ -116,7 +119,7 @@ impl Broker<'_> {
     }
 }
 
-/// Fetches what the account loader wants on this thread, and puts the accounts into the settings.
+/// Runs the account loader's fetches synchronously, and applies the accounts to `settings`.
 ///
 /// # Errors
 /// What is wrong with an account.
@@ -142,8 +145,8 @@ pub fn load_now<W>(
 }
 
 impl OperatorMode {
-    /// Loads the accounts that the server needs from its start: those of the configuration, the
-    /// system account, and those `with_streams`. `None` without operators.
+    /// Loads the accounts that the server needs at startup: the configured ones, the system
+    /// account, and those in `with_streams`. Returns `None` without operators.
     ///
     /// # Errors
     /// If the resolver cannot be used.
@@ -185,8 +188,8 @@ impl OperatorMode {
         Ok(Some(mode))
     }
 
-    /// The system account has no valid token. If it has none at all, its users may log in to push
-    /// one. A token that cannot be read may have revoked them.
+    /// Handles a system account without a valid token. If it has no token at all, its users may log
+    /// in to push one. An unreadable token does not allow that, because it may have revoked them.
     fn bootstrap(&mut self, system: &str) {
         if self.source.lacks(system) {
             self.loader().stand_in_for(system);
@@ -197,7 +200,7 @@ impl OperatorMode {
         }
     }
 
-    /// Takes over the resolver of a new configuration, and reads its tokens again.
+    /// Switches to the resolver of a new configuration, and rereads the tokens.
     pub(super) fn reload(&mut self, source: TokenSource) {
         self.source = Arc::new(source);
         self.preload();
@@ -221,7 +224,7 @@ impl OperatorMode {
         self.loader.renew_all();
     }
 
-    /// The account loader, with the time of now.
+    /// Returns the account loader, with its clock updated.
     pub(super) fn loader(&mut self) -> &mut AccountLoader<Waiter> {
         self.loader.set_now(unix_seconds());
         &mut self.loader
@@ -465,7 +468,7 @@ impl OperatorMode {
     }
 }
 
-/// The accounts in the token of an operator who wants to delete them.
+/// Validates an operator's deletion token, and returns the accounts that it lists.
 fn accounts_to_delete(options: &Options, token: &Token) -> Result<Vec<String>, String> {
     let refused = |why: &str| Err(why.to_owned());
     let trust = options.trust().ok_or("not trusted")?;

@@ -1,8 +1,8 @@
-//! The server among other servers: its ports for routes and gateways, the thread that makes links,
-//! and what clients learn of the other servers. *Control path*, on the main thread.
+//! The supervisor's side of clustering: the route and gateway ports, the peering thread, and the
+//! topology that clients see. *Control path*, on the main thread.
 //!
-//! A new topology takes the way of a reload, so the shards and the monitor have one source for
-//! `INFO`. Changes that come meanwhile wait, and the last one counts.
+//! A new topology is distributed like a reload, so the shards and the monitor have a single source
+//! for `INFO`. Changes that arrive in the meantime are deferred, and the latest wins.
 
 use super::introductions::{self, Ports};
 use super::{Broker, Message, process};
@@ -20,7 +20,7 @@ use trunkline_protocols::protocol::info::{Routed, Topology};
 use trunkline_routing::links::{LinkNews, MeshStatus};
 use trunkline_runtime::listener;
 
-/// How long clients wait with `accept_clients_after: synced`.
+/// Maximum time that clients wait with `accept_clients_after: synced`.
 const SYNC_WITHIN: Duration = Duration::from_secs(5);
 
 /// The open ports for routes and gateways.
@@ -30,17 +30,17 @@ pub(super) struct ServerPorts {
     gateways: Option<(OwnedFd, SocketAddr)>,
 }
 
-/// What the supervisor has of the other servers.
+/// The supervisor's state for the links to other servers.
 #[derive(Debug)]
 pub(super) struct Peers {
     pub(super) ports: Ports,
-    /// For new links, once the shards have the configuration that it belongs to.
+    /// Certificates for new links, used once the shards have the configuration that they belong to.
     pub(super) tls: Certificates,
-    /// `None` until the configuration asks for a link.
+    /// `None` until the configuration requires a link.
     pub(super) peering: Option<Peering>,
-    /// What the thread gets at its start.
+    /// Resources held for the peering thread until it starts.
     unused: Option<Unused>,
-    /// What the shards do not know yet.
+    /// A topology that has not been distributed to the shards yet.
     next_topology: Option<Topology>,
 }
 
@@ -52,8 +52,10 @@ struct Unused {
 }
 
 impl ServerPorts {
+    /// Opens the configured route and gateway ports.
+    ///
     /// # Errors
-    /// nats-server's text for the log.
+    /// A message for the log, worded as in nats-server.
     pub(super) fn open(options: &Options) -> Result<ServerPorts, String> {
         let open = |what: &str, host: &str, port: u16| {
             listener::open(host, port).map_err(|error| {
@@ -102,7 +104,7 @@ impl Peers {
         }
     }
 
-    /// A status with the addresses of the ports, which the thread does not know.
+    /// Adds the ports' addresses, which the peering thread does not know, to `status`.
     pub(super) fn with_addresses(&self, status: MeshStatus) -> MeshStatus {
         MeshStatus {
             leaf_address: self.ports.leafs,
@@ -112,7 +114,7 @@ impl Peers {
     }
 }
 
-/// The cluster as clients see it before there is another server.
+/// The initial topology that clients see, before any other server is known.
 pub(super) fn first_topology(options: &Options, ports: &Ports) -> Result<Topology, String> {
     let name = match &options.cluster {
         Some(cluster) => cluster.name.clone(),
@@ -133,7 +135,7 @@ pub(super) fn first_topology(options: &Options, ports: &Ports) -> Result<Topolog
 }
 
 impl Broker<'_> {
-    /// Begins to make links. Returns when clients may come.
+    /// Starts establishing links. Returns once clients may be accepted.
     pub(super) fn join_cluster(&mut self) -> Result<(), String> {
         self.announce_ports();
         self.follow_peers()?;
@@ -166,11 +168,12 @@ impl Broker<'_> {
         }
     }
 
-    /// A configuration holds on all shards: now the other servers may learn of it. Starts the
-    /// thread that makes links, if this configuration is the first that needs it.
+    /// Passes the configuration to the peering thread once it is in effect on all shards, so that
+    /// other servers may learn of it. Starts the thread if this is the first configuration that
+    /// needs it.
     ///
     /// # Errors
-    /// When the thread cannot be started.
+    /// If the thread cannot be spawned.
     pub(super) fn follow_peers(&mut self) -> Result<(), String> {
         let settings = &self.running.settings;
         let peers = &mut self.peers;
@@ -197,7 +200,7 @@ impl Broker<'_> {
                 news: unused.news,
                 secrets: process::secrets()?,
             };
-            // The main thread reads no more messages when the server stops.
+            // The send fails once the server is stopping, which is harmless.
             let changed =
                 move |survey| drop(unused.sender.send(Message::Cluster(Box::new(survey))));
             let peering = Peering::start(setup, dependencies, changed);
@@ -210,7 +213,8 @@ impl Broker<'_> {
         Ok(())
     }
 
-    /// Waits until the cluster is synced, and returns whether it is. All messages are kept.
+    /// Waits until the cluster is synced or the wait times out, and returns whether it is synced.
+    /// All messages received are kept for later.
     fn await_sync(&mut self) -> bool {
         let end = self.clock.now().after(SYNC_WITHIN);
         while let Ok(message) = self.messages.recv_timeout(end.since(self.clock.now())) {
@@ -223,7 +227,7 @@ impl Broker<'_> {
         false
     }
 
-    /// The other servers have changed.
+    /// Handles a change in the set of other servers.
     pub(super) fn hear_of_cluster(&mut self, (topology, status): Survey) {
         if let Some(monitor) = &self.monitor {
             monitor.tell_mesh(self.peers.with_addresses(status));
@@ -231,7 +235,7 @@ impl Broker<'_> {
         self.peers.next_topology = Some(topology);
     }
 
-    /// Brings a new topology to the shards, unless they are busy with other settings.
+    /// Distributes a new topology to the shards, unless other settings are being distributed.
     pub(super) fn advance_topology(&mut self) {
         let is_free = self.reloading.is_none();
         let next = self.peers.next_topology.take_if(|_| is_free);

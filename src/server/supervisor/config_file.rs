@@ -1,4 +1,4 @@
-//! Reads configuration files and the environment for `config`, which does no I/O.
+//! Reads configuration files and the environment on behalf of `config`, which does no I/O.
 //!
 //! *Control path*, on the main thread, where it may block.
 
@@ -17,7 +17,7 @@ impl Surroundings for ProcessSurroundings {
         let failed = |what: &str, error: &Error| format!("{what} {path}: {}", go_error(error));
         let file = regular_file::open(Path::new(path)).map_err(|error| failed("open", &error))?;
         let mut bytes = Vec::new();
-        // One byte more than allowed shows that the file is too long.
+        // Read one byte beyond the limit, so that an oversized file is detected.
         let most = FILES_BYTES_MAX as u64 + 1;
         file.take(most)
             .read_to_end(&mut bytes)
@@ -40,13 +40,13 @@ impl Surroundings for ProcessSurroundings {
     }
 }
 
-/// All faults of a file as one text.
+/// Formats a file's errors, one after the other on separate lines.
 pub fn lines(faults: &[Fault]) -> String {
     let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
     faults.join("\n")
 }
 
-/// All faults of a file for the log, where a text is one line.
+/// Formats a file's errors as a single line, for the log.
 pub fn one_line(faults: &[Fault]) -> String {
     let faults: Vec<String> = faults.iter().map(Fault::headline).collect();
     faults.join("; ")

@@ -1,10 +1,10 @@
-//! Notices that the files of a `tls` block with `watch_files` have changed. *Control path.* Each
-//! function may wait for a file.
+//! Detects changes to the files of a `tls` block with `watch_files`. *Control path.* Any function
+//! may block on a file.
 //!
-//! It compares the files with the last look, and follows symbolic links. inotify would miss changes
-//! on network file systems, and a link that is swapped further up in the path, as in Kubernetes.
+//! It polls the files' metadata, following symbolic links. inotify would miss changes on network
+//! file systems, and a symlink that is swapped further up the path, as in Kubernetes.
 //!
-//! Invariant: a change is reported once, when two looks in a row have seen the same files.
+//! Invariant: a change is reported once, when two consecutive polls have seen the same files.
 
 use std::fs::metadata;
 use std::os::unix::fs::MetadataExt;
@@ -14,28 +14,28 @@ use trunkline_configuration::config::{Options, Tls};
 #[derive(Clone, Debug)]
 pub(super) struct WatchedBlock {
     pub(super) tls: Tls,
-    /// When the files were read last, with or without success.
+    /// The files' stamps when they were last read, successfully or not.
     read: Stamps,
-    /// At the last look.
+    /// The files' stamps at the last poll.
     seen: Stamps,
 }
 
-/// One for each file of a block; `None` if the file is missing.
+/// One stamp per file of a block, or `None` if the file is missing.
 type Stamps = Vec<Option<Stamp>>;
 
-/// Tells one version of a file from another.
+/// Identifies a version of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp {
     inode: (u64, u64),
     bytes: u64,
-    /// Also changes with the permissions, and no program can set it back.
+    /// The ctime. It also changes with the permissions, and no program can set it back.
     changed_at: (i64, i64),
 }
 
 impl WatchedBlock {
-    /// The blocks whose files are watched. Equal blocks count as one.
+    /// Returns the blocks whose files are watched, without duplicates.
     ///
-    /// Call it before the files are read, so that no change gets lost in between.
+    /// Call this before reading the files, so that no change is missed in between.
     pub(super) fn all(options: &Options) -> Vec<WatchedBlock> {
         let mut all: Vec<WatchedBlock> = Vec::new();
         for tls in blocks_of(options) {
@@ -51,7 +51,8 @@ impl WatchedBlock {
         all
     }
 
-    /// Returns whether the files have changed, and have not changed again since the last look.
+    /// Polls the files. Returns whether they have changed, and have been stable since the last
+    /// poll.
     pub(super) fn look(&mut self) -> bool {
         let before = std::mem::replace(&mut self.seen, stamps(&self.tls));
         let is_due = self.seen == before && self.seen != self.read;
@@ -61,7 +62,7 @@ impl WatchedBlock {
         is_due
     }
 
-    /// Whether the files are not those of the last look any more. A later look reports them then.
+    /// Whether the files have changed since the last poll. If so, a later poll reports them.
     pub(super) fn has_changed_again(&self) -> bool {
         stamps(&self.tls) != self.seen
     }

@@ -1,8 +1,9 @@
-//! A leaf node that has the system account and the JetStream domain of its hub. *Control path*, on
-//! the main thread.
+//! Handles a leaf node that shares the system account and the JetStream domain of its hub. *Control
+//! path*, on the main thread.
 //!
-//! nats-server would join the hub's cluster. A Trunkline without streams turns its JetStream off
-//! instead, so that its clients use the hub's. One with streams keeps them, and has a trouble.
+//! nats-server would join the hub's cluster. A Trunkline server without streams disables its own
+//! JetStream instead, so that its clients use the hub's. A server with streams keeps them, and
+//! raises an alert.
 
 use super::Broker;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,12 +11,12 @@ use std::time::Duration;
 use trunkline_base::log::Level;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A member of a cluster waits so long for the catalog, which has the streams of the others. None
-/// comes if the others have turned their JetStream off.
+/// How long a cluster member waits for the catalog, which lists the other members' streams. It
+/// never arrives if they have disabled their JetStream.
 const CATALOG_WAIT: Duration = Duration::from_secs(10);
 
 impl Broker<'_> {
-    /// `None` unless the server may yet give way to a hub.
+    /// The time until the next check, or `None` if the server can no longer defer to a hub.
     pub(super) fn hub_domain_due_in(&self) -> Option<Duration> {
         let settings = &self.running.settings;
         let is_open = !self.running.request.as_ref()?.uses_jetstream_of_hub

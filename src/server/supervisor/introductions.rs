@@ -1,4 +1,4 @@
-//! What this server tells other servers of itself. *At start and on reload.*
+//! Builds the `INFO` that this server sends to other servers. *At start and on reload.*
 
 use super::process_files::addresses;
 use crate::peering::{Certificates, Setup};
@@ -20,7 +20,7 @@ pub(super) struct Ports {
     pub(super) leafs: Option<SocketAddr>,
 }
 
-/// The setup of the thread that makes links.
+/// Builds the configuration of the peering thread.
 pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Certificates) -> Setup {
     let options = &settings.options;
     let own = own_info(settings);
@@ -70,7 +70,7 @@ pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Cert
     }
 }
 
-/// The address at which leaf nodes reach this server, unless they are not to learn it.
+/// The address at which leaf nodes can reach this server, unless it must not be advertised.
 pub(super) fn leaf_urls(options: &Options, ports: &Ports) -> Vec<String> {
     let leaf = options.leaf_port().filter(|leaf| !leaf.no_advertise);
     let reached = |(leaf, address): (&Leafnodes, _)| {
@@ -80,7 +80,7 @@ pub(super) fn leaf_urls(options: &Options, ports: &Ports) -> Vec<String> {
     leaf.zip(ports.leafs).map(reached).into_iter().collect()
 }
 
-/// What the `INFO` of every kind of link says.
+/// The `INFO` fields that are common to all kinds of link.
 fn own_info(settings: &Settings) -> RouteInfo {
     let info = &settings.info;
     RouteInfo {
@@ -156,8 +156,8 @@ fn route_info(
     }
 }
 
-/// Where clients reach a listener, as `host:port`. Clients on other machines cannot use a loopback
-/// address, so a listener on all addresses leaves these out.
+/// The addresses at which clients can reach a listener, as `host:port`. A wildcard listener omits
+/// loopback addresses, which clients on other machines cannot use.
 fn urls(advertised: Option<&HostPort>, host: &str, listening: Option<SocketAddr>) -> Vec<String> {
     let Some(listening) = listening else {
         return Vec::new();
@@ -166,7 +166,8 @@ fn urls(advertised: Option<&HostPort>, host: &str, listening: Option<SocketAddr>
         return vec![host_port(host, port.unwrap_or(listening.port()))];
     }
     if !listening.ip().is_unspecified() {
-        // With the address in place of a name, a client would discover its own server.
+        // Keep the configured name: given the IP address instead, a client would discover its own
+        // server as a new one.
         return vec![host_port(listening_host(host), listening.port())];
     }
     let is_useful = |one: &SocketAddr| !one.ip().is_loopback();
@@ -174,8 +175,8 @@ fn urls(advertised: Option<&HostPort>, host: &str, listening: Option<SocketAddr>
     useful.map(|address| address.to_string()).collect()
 }
 
-/// The one host and port at which other servers reach a listener. For a listener on all addresses
-/// that is the first one, and a loopback address only if there is no other.
+/// The single host and port at which other servers can reach a listener. For a wildcard listener,
+/// that is the first address, and a loopback address only if there is no other.
 fn reachable(advertised: Option<&HostPort>, host: &str, listening: SocketAddr) -> (String, u16) {
     if let Some(HostPort { host, port }) = advertised {
         return (host.clone(), port.unwrap_or(listening.port()));

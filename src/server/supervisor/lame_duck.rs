@@ -1,7 +1,11 @@
-//! The progress of lame duck mode.
+//! The state machine of lame duck mode.
 //!
-//! Invariant: the shards enter lame duck mode after shard 0 has accepted the last connection. A
-//! shard without clients reports that it is deserted, and no client may reach it afterwards.
+//! ```text
+//! Serving ── begin ──► ClosingDoors ── doors_closed ──► Leaving ── all deserted ──► (stop)
+//! ```
+//!
+//! Invariant: the shards enter lame duck mode only after shard 0 has accepted its last connection.
+//! A shard without clients reports that it is deserted, and must not be given a client afterwards.
 
 use trunkline_base::ids::{ShardId, ShardSet};
 
@@ -9,9 +13,9 @@ use trunkline_base::ids::{ShardId, ShardSet};
 pub(super) enum LameDuck {
     #[default]
     Serving,
-    /// Shard 0 closes the listening sockets.
+    /// Shard 0 is closing the listening sockets.
     ClosingDoors,
-    /// The shards close their clients; those in `deserted` have none left.
+    /// The shards are disconnecting their clients. Those in `deserted` have none left.
     Leaving { deserted: ShardSet },
 }
 
@@ -20,13 +24,13 @@ impl LameDuck {
         !matches!(self, LameDuck::Serving)
     }
 
-    /// Shard 0 was told to accept no more connections.
+    /// Records that shard 0 was ordered to stop accepting connections.
     pub(super) fn begin(&mut self) {
         *self = LameDuck::ClosingDoors;
     }
 
-    /// Shard 0 has handed out its last connection. Returns whether the shards must enter lame duck
-    /// mode now.
+    /// Records that shard 0 has handed out its last connection. Returns whether the shards must
+    /// enter lame duck mode now.
     pub(super) fn doors_closed(&mut self) -> bool {
         let is_next = matches!(self, LameDuck::ClosingDoors);
         if is_next {
@@ -36,8 +40,8 @@ impl LameDuck {
         is_next
     }
 
-    /// A shard reports, perhaps again, that it has no clients. Returns whether all `shards` have
-    /// reported it.
+    /// Records that a shard has no clients, which it may report repeatedly. Returns whether all
+    /// `shards` have reported it.
     pub(super) fn deserted(
         &mut self,
         shard: ShardId,

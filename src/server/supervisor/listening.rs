@@ -1,7 +1,7 @@
 //! The listeners for clients and leaf nodes. *At start and on reload.*
 //!
-//! `listeners` is the list. A new listener is one more entry there: the log, the ports file, the
-//! acceptor, reloads and lame duck mode all work over the list.
+//! `listeners` builds the list of them. To add a listener, add an entry there: the log, the ports
+//! file, the acceptor, reloads and lame duck mode all iterate over that list.
 
 use super::file_watch::WatchedBlock;
 use super::introductions::Ports;
@@ -27,7 +27,7 @@ use trunkline_runtime::listener;
 use trunkline_runtime::unix_listener::{self, SocketFile, UnixAddress};
 use trunkline_shards::session::settings::ListenerRevocations;
 
-/// Lists in the ports file.
+/// The names of the lists in the ports file.
 const CLIENTS: &str = "nats";
 const WEBSOCKET: &str = "websocket";
 const GATEWAY: &str = "http_gateway";
@@ -35,7 +35,7 @@ const CONSOLE: &str = "console";
 const LEAFS: &str = "leafnodes";
 const MQTT: &str = "mqtt";
 
-/// The `tls` blocks of the options, ready for handshakes.
+/// The configured `tls` blocks, loaded for use in handshakes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TlsBlocks {
     /// For the client port and the monitoring port.
@@ -50,10 +50,10 @@ pub(super) struct TlsBlocks {
 }
 
 impl TlsBlocks {
-    /// Reads the files that the blocks name.
+    /// Loads the files of all blocks.
     ///
     /// # Errors
-    /// The first fault, with the name of its file or option.
+    /// The first error, with the name of its file or option.
     pub(super) fn load(options: &Options, warn: impl Fn(String)) -> Result<TlsBlocks, String> {
         let mut all = TlsBlocks {
             watched: WatchedBlock::all(options),
@@ -63,10 +63,10 @@ impl TlsBlocks {
         Ok(all)
     }
 
-    /// Reads the files of the blocks that are due. The other blocks stay as they are.
+    /// Loads the files of the blocks for which `is_due` holds, leaving the others unchanged.
     ///
     /// # Errors
-    /// The first fault, with the name of its file or option.
+    /// The first error, with the name of its file or option.
     pub(super) fn read(
         &mut self,
         options: &Options,
@@ -91,7 +91,7 @@ impl TlsBlocks {
         Ok(())
     }
 
-    /// Takes over the blocks that `renewed` has read. The other blocks stay as they are.
+    /// Adopts the blocks that `renewed` has loaded, leaving the others unchanged.
     pub(super) fn renew(&mut self, renewed: TlsBlocks) {
         self.peers.renew(renewed.peers);
         for (own, new) in [
@@ -106,7 +106,7 @@ impl TlsBlocks {
         }
     }
 
-    /// The revocation lists by which the shards judge their clients.
+    /// The revocation lists against which the shards check their clients.
     pub(super) fn revocations(&self) -> ListenerRevocations {
         let all = [
             (ConnectionType::Leafnode, &self.leafs),
@@ -139,14 +139,14 @@ impl TlsBlocks {
     }
 }
 
-/// What the options say about one listener.
+/// The configuration of one listener.
 struct Listener<'a> {
     address: ListenerAddress<'a>,
-    /// The stages that its connections pass before their sessions begin.
+    /// The stages that connections pass through before their sessions start.
     policy: ListenerPolicy,
-    /// The log says this right before the address.
+    /// The log message that precedes the address.
     announcement: String,
-    /// Its list in the ports file, and the scheme of the URLs there.
+    /// The listener's list in the ports file, and the scheme of its URLs there.
     ports: (&'static str, &'static str),
 }
 
@@ -155,10 +155,10 @@ enum ListenerAddress<'a> {
     UnixSocket(UnixAddress<'a>),
 }
 
-/// Every listener that the options ask for, those with a file last.
+/// Returns all configured listeners, with Unix sockets last.
 ///
-/// A connection names its listener by the position in this list. The list stays the same while the
-/// server runs, because a reload refuses other addresses.
+/// A connection identifies its listener by index into this list. The list is fixed while the server
+/// runs, because a reload rejects address changes.
 fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
     let port = options.listens_on_tcp.then(|| Listener {
         address: ListenerAddress::Port {
@@ -305,7 +305,7 @@ pub(super) fn policies(options: &Options, tls: &TlsBlocks) -> ListenerPolicies {
         .collect()
 }
 
-/// Takes the sockets on which the thread for HTTP accepts.
+/// Takes the sockets on which the HTTP thread accepts.
 pub(super) fn take_relayed(
     all: &mut ListeningSockets,
     policies: &ListenerPolicies,
@@ -320,13 +320,13 @@ pub(super) fn take_relayed(
         .collect()
 }
 
-/// The listeners that are open, in the order of [`listeners`].
+/// The open listeners, in the order of [`listeners`].
 #[derive(Debug)]
 pub(super) struct OpenListeners(Vec<OpenListener>);
 
 #[derive(Debug)]
 struct OpenListener {
-    /// The name of its list in the ports file.
+    /// The name of the listener's list in the ports file.
     name: &'static str,
     /// The address as the log shows it.
     shown: String,
@@ -340,7 +340,7 @@ impl OpenListeners {
     /// Opens all listeners.
     ///
     /// # Errors
-    /// nats-server's text for the log.
+    /// A message for the log, worded as in nats-server.
     pub(super) fn open(
         options: &Options,
         start: &Start,
@@ -364,7 +364,8 @@ impl OpenListeners {
         }
         let cluster = options.cluster.as_ref();
         let listening_sockets = ListeningSockets {
-            // A seed names no route, and one name may stand for all servers.
+            // Assume at least two peers: a seed server lists no routes, and one name may resolve to
+            // all servers.
             peers: cluster.map_or(0, |it| it.routes.len().max(2) as u64),
             routes_a_peer: cluster.map_or(0, |it| {
                 u64::from(it.pool_size) + it.accounts.len() as u64 + 1
@@ -407,14 +408,14 @@ impl OpenListeners {
         named.find_map(|opened| opened.address)
     }
 
-    /// What the log says about them.
+    /// The log lines that announce the listeners.
     pub(super) fn announcements(&self, options: &Options) -> Vec<String> {
         self.described(options)
             .map(|(listener, opened)| format!("{}{}", listener.announcement, opened.shown))
             .collect()
     }
 
-    /// Each of them with what the options say about it.
+    /// Pairs each open listener with its configuration.
     fn described<'a>(
         &'a self,
         options: &'a Options,
@@ -451,7 +452,7 @@ impl OpenListeners {
         lists
     }
 
-    /// Removes the files of Unix sockets: a successor may want the names.
+    /// Removes the files of Unix sockets, so that a successor process can bind the same paths.
     pub(super) fn remove_files(&mut self) {
         self.0.iter_mut().for_each(|opened| opened.file = None);
     }
@@ -515,7 +516,7 @@ fn open_unix_socket(
     Ok((socket, opened))
 }
 
-/// A Unix socket as the log, `INFO` and the ports file show it.
+/// Formats a Unix socket for the log, `INFO` and the ports file.
 pub(super) struct ShownSocket<'a>(pub(super) &'a Path);
 
 impl fmt::Display for ShownSocket<'_> {

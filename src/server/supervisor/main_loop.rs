@@ -10,8 +10,8 @@ use trunkline_base::log::Level;
 use trunkline_runtime::directive::{Directive, Report};
 
 impl Broker<'_> {
-    /// Waits for the next message. Meanwhile it checks the shards' cores once a second, and goes on
-    /// with changes of accounts and of certificate files.
+    /// Waits for the next message. In the meantime, checks the shards' cores once per second, and
+    /// advances pending changes to accounts and certificate files.
     fn next_message(&mut self) -> Result<Message, RecvError> {
         loop {
             self.advance_certificates();
@@ -62,7 +62,7 @@ impl Broker<'_> {
         }
     }
 
-    /// Handles messages until the broker has to end. Returns the exit code.
+    /// Handles messages until the broker must exit. Returns the exit code.
     pub(super) fn watch(mut self) -> u8 {
         let mut is_hasty = false;
         let code = loop {
@@ -74,7 +74,7 @@ impl Broker<'_> {
                             is_hasty = true;
                             break 0;
                         }
-                        // As in nats-server, TERM does not end lame duck mode.
+                        // As in nats-server, SIGTERM does not cut lame duck mode short.
                         SIGTERM if self.lame_duck.has_begun() => {}
                         SIGTERM => break 0,
                         SIGUSR1 => self.logger.reopen(),
@@ -127,7 +127,7 @@ impl Broker<'_> {
                     self.log(Level::Fatal, format!("Shard {shard} has failed: {why}"));
                     break 1;
                 }
-                // All shards were ready before, and they stop only in `stop`.
+                // All shards were already ready, and they stop only in `stop`.
                 Ok(Message::Report(Report::Ready(..) | Report::Stopped(_))) => {}
                 Err(_) => break 1,
             }

@@ -1,38 +1,38 @@
-//! Starts the broker, handles signals, reloads, and stops it. *Control path*, on the main thread:
-//! it waits for signals and reports, and sends directives to the shards. No message passes through
-//! here.
+//! Starts the broker, handles signals, reloads the configuration, and shuts down. *Control path*,
+//! on the main thread, which waits for signals and reports, and sends directives to the shards. No
+//! client message passes through here.
 //!
-//! | start | |
+//! | startup | |
 //! |---|---|
-//! | `start` | takes the steps of the start in their order |
+//! | `start` | runs the startup steps in order |
 //! | `config_file` | reads configuration files and the environment |
-//! | `process` | sets the descriptor limit, the behaviour on a panic, and randomness |
+//! | `process` | sets up the descriptor limit, panic behaviour, and randomness |
 //! | `process_files` | writes the pid file and the ports file |
 //! | `threads` | starts the shards' threads, and those that report to the main thread |
-//! | `listening` | has the listeners for clients and leaf nodes |
-//! | `store_limits` | finds the machine's room for streams, and what a reload may change of it |
-//! | `wals` | gives each shard the settings of its write-ahead log |
-//! | `unlisted` | tries again to list the directories of accounts that a start could not list |
+//! | `listening` | the listeners for clients and leaf nodes |
+//! | `store_limits` | sizes the store, and restricts what a reload may change about it |
+//! | `wals` | computes the settings of each shard's write-ahead log |
+//! | `unlisted` | retries the account directories that could not be listed at startup |
 //! | `tuning` | lets tests reach many segments and checkpoints with few messages |
 //!
 //! | while the server runs | |
 //! |---|---|
 //! | `main_loop` | handles the signals and reports that reach the main thread |
-//! | `signals` | handles signals, on a thread of its own |
+//! | `signals` | receives signals on a dedicated thread |
 //! | `reload` | reloads the configuration file |
-//! | `file_watch`, `watchers`, `renewal` | notice changed certificate files, read and use them |
-//! | `accounts` | drives the account loader, in operator mode |
-//! | `cluster` | has the ports for routes and gateways, and the thread that makes links |
-//! | `hub_domain` | gives way to the JetStream of a hub that has the same domain |
-//! | `introductions` | makes the description of this server for other servers |
+//! | `file_watch`, `watchers`, `renewal` | detect, read and apply changed certificate files |
+//! | `accounts` | drives the account loader in operator mode |
+//! | `cluster` | the route and gateway ports, and the peering thread |
+//! | `hub_domain` | defers to the JetStream of a hub that has the same domain |
+//! | `introductions` | builds the `INFO` that this server sends to other servers |
 //! | `pinning` | decides whether the shards are pinned to their cores |
 //! | `service_manager` | reports the broker's state to systemd |
-//! | `watchdog` | checks that every shard still runs |
+//! | `watchdog` | checks that every shard is still running |
 //!
-//! | stop | |
+//! | shutdown | |
 //! |---|---|
-//! | `lame_duck` | follows the progress of lame duck mode |
-//! | `stop` | ends the broker in steps, each with a time limit |
+//! | `lame_duck` | tracks the progress of lame duck mode |
+//! | `stop` | shuts the broker down in steps, each with a timeout |
 
 pub mod accounts;
 mod cluster;
@@ -91,9 +91,9 @@ use watchdog::Watchdog;
 
 const ENTERING_LAME_DUCK: &str = "Entering lame duck mode, stop accepting new clients";
 
-/// Runs a broker until a signal ends it. Returns the exit code of the process. `request` says where
-/// the options came from if that was a file: a reload reads it again. `inbox` holds the signals
-/// that have arrived so far.
+/// Runs a broker until a signal stops it, and returns the process's exit code. `request` describes
+/// the configuration file, if any, which a reload reads again. `inbox` holds the signals that have
+/// arrived so far.
 pub fn run(
     options: &Options,
     request: Option<&FileRequest>,
@@ -120,10 +120,10 @@ pub fn run(
     code
 }
 
-/// Checks the options as a start does, and starts nothing.
+/// Validates the options as startup would, without starting anything.
 ///
 /// # Errors
-/// The error that the start would report.
+/// The error that startup would report.
 pub fn check(options: &Options) -> Result<(), String> {
     // nats-server also reads certificates when it checks a file.
     TlsBlocks::load(options, |_| {})?;
@@ -141,18 +141,18 @@ struct Broker<'a> {
     bells: Doorbells,
     shards: Vec<JoinHandle<()>>,
     messages: Receiver<Message>,
-    /// Messages that arrived before the start was over. They go before later ones.
+    /// Messages that arrived during startup. They are handled before any later ones.
     kept: VecDeque<Message>,
     running: Running,
     reloading: Option<Reloading>,
     operator_mode: Option<OperatorMode>,
-    /// Once the options have needed it.
+    /// Started once the options first need it.
     lookups: Option<Lookups>,
     unstarted_lookups: Option<(
         crate::lookup::Dependencies,
         std::sync::mpsc::Sender<Message>,
     )>,
-    /// With the HTTP gateway, the console's port, or WebSocket over HTTP/2.
+    /// Present with the HTTP gateway, the console's port, or WebSocket over HTTP/2.
     http: Option<HttpServer>,
     archive: Option<RunningArchive>,
     peers: Peers,
@@ -174,19 +174,19 @@ struct Broker<'a> {
 enum Message {
     Signal(i32),
     Report(Report),
-    /// A client of the system account asks for a reload.
+    /// A client of the system account requests a reload.
     ReloadAsked(ReloadReply),
-    /// A client of the system account changes the token of an account.
+    /// A client of the system account changes an account's token.
     ClaimsAsked(ClaimsRequest),
     Fetched(Fetched),
     /// Servers have joined or left the cluster.
     Cluster(Box<Survey>),
-    /// Time to ask every shard for a sign of life.
+    /// The watchdog's timer: time to request a liveness report from every shard.
     Tick,
 }
 
 impl Broker<'_> {
-    /// Publishes an event about the coming end in the system account.
+    /// Publishes an event about the impending shutdown in the system account.
     fn announce_departure(&self, departure: Departure) {
         if let Some(services) = &self.services {
             services.announce(departure);
@@ -205,8 +205,8 @@ impl Broker<'_> {
     fn send(&self, shards: impl Iterator<Item = ShardId>, directive: impl Fn() -> Directive) {
         for shard in shards {
             let mut waiting = Some(directive());
-            // The shard is emptying its full mailbox. Only a dead shard never does, and then the
-            // process ends.
+            // Retry while the shard drains its full mailbox. Only a dead shard never does, and then
+            // the process exits.
             while let Some(directive) = waiting.take() {
                 waiting = self.bells.tell(shard, directive);
                 if self.shards[shard.index()].is_finished() {

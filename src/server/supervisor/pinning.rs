@@ -1,14 +1,20 @@
-//! Decides whether the shards are pinned to their cores or moved by the scheduler. *Control path*,
-//! on the main thread, once a second.
+//! Decides whether the shards are pinned to their cores or left to the scheduler. *Control path*,
+//! on the main thread, once per second.
 //!
-//! A pinned shard waits for other threads on its core, even if another core is free. The main
-//! thread measures how long the shards wait. If other programs are the cause, it unpins all shards,
-//! and pins them again after a time without such waits.
+//! A pinned shard waits for other threads on its core, even if another core is idle. The main
+//! thread measures how long the shards wait. If other programs are the cause (*crowding*), it
+//! unpins all shards, and pins them again after a calm period.
+//!
+//! ```text
+//! Pinned ─── crowding >= CROWDING_HIGH ───► Unpinned
+//!    ▲                                         │
+//!    └── crowding < CROWDING_LOW for calm_for ─┘
+//! ```
 //!
 //! Invariants
-//! - Clients cannot cause a change. Processor time of other threads in this process does not count
-//!   as crowding: they write the log, compare passwords and make pages.
-//! - A check reads one small file for each shard. If there are no such files, nothing changes.
+//! - Clients cannot cause a change. CPU time of this process's other threads, which write the log,
+//!   check passwords and render pages, does not count as crowding.
+//! - A check reads one small file per shard. If those files do not exist, nothing changes.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -29,7 +35,7 @@ pub(super) struct Pinning {
     look_at: Now,
 }
 
-/// Processor time that was used up to a point in time.
+/// A sample of the cumulative CPU time of the process and its shards.
 #[derive(Clone, Debug)]
 struct Seen {
     at: Now,
@@ -37,17 +43,17 @@ struct Seen {
     shards: Vec<Scheduled>,
 }
 
-/// A change for the shards' threads.
+/// A change to the affinity of the shards' threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Move {
-    /// The scheduler may run them on any core.
+    /// The scheduler may run the shards on any core.
     Unpin,
-    /// Each runs on one core only.
+    /// Each shard runs on one core only.
     Pin,
 }
 
 impl Pinning {
-    /// For threads that are pinned.
+    /// `shards` must currently be pinned.
     pub(super) fn new(shards: Vec<ThreadId>, now: Now) -> Pinning {
         Pinning {
             shards,
@@ -62,8 +68,8 @@ impl Pinning {
         self.look_at.since(now)
     }
 
-    /// Checks how long the shards have waited since the last time, and pins or unpins them if that
-    /// is better.
+    /// Measures how long the shards have waited since the last check, and pins or unpins them as
+    /// needed.
     pub(super) fn look(&mut self, now: Now) -> Option<Move> {
         self.look_at = now.after(LOOK_EVERY);
         let shards = self.shards.iter().map(|shard| shard.scheduled());
@@ -77,12 +83,12 @@ impl Pinning {
         let order = self.policy.update(now, seen.crowding(&before, is_pinned))?;
         match order {
             Move::Unpin => self.shards.iter().for_each(|shard| {
-                // This fails only if the thread has ended, and then the process ends too.
+                // This fails only if the thread has exited, in which case the process exits too.
                 let _ = shard.unpin();
             }),
             Move::Pin => {
                 let Some(cores) = cores::where_they_are(&self.shards) else {
-                    // The process may use fewer cores than at the start.
+                    // The process now has fewer cores than at startup.
                     self.policy.postpone(now);
                     return None;
                 };
@@ -97,8 +103,8 @@ impl Pinning {
 }
 
 impl Seen {
-    /// The share of its busy time that a shard has waited for other programs, from 0 to 1. Of all
-    /// shards, the largest share.
+    /// The fraction of its busy time that a shard spent waiting for other programs, from 0 to 1.
+    /// Returns the maximum over all shards.
     fn crowding(&self, before: &Seen, is_pinned: bool) -> f64 {
         let span = self.at.since(before.at);
         let process = self.process.saturating_sub(before.process);
@@ -106,8 +112,8 @@ impl Seen {
         let lately: Vec<Scheduled> = shards.map(|(now, then)| now.since(*then)).collect();
         let ran: Duration = lately.iter().map(|shard| shard.ran).sum();
         let shares = lately.iter().map(|shard| {
-            // Time that threads of this process may have used on the shard's core. That includes
-            // other shards only while none is pinned.
+            // Discount the time that this process's own threads may have used on the shard's core.
+            // That includes other shards only while they are unpinned.
             let others = if is_pinned { ran } else { shard.ran };
             let own = process.saturating_sub(others);
             let slices = u32::try_from(shard.slices).unwrap_or(u32::MAX);
@@ -119,19 +125,19 @@ impl Seen {
     }
 }
 
-/// Each wake-up takes this long, even on an idle machine.
+/// The latency of a wake-up, even on an idle machine.
 const WAKING_TAKES: Duration = Duration::from_micros(20);
-/// An idle shard also waits for other programs now and then. So a shard counts as busy for at least
-/// this fraction of the time (one in `QUIET`).
+/// A shard counts as busy for at least 1/`QUIET` of the time, because even an idle shard
+/// occasionally waits for other programs.
 const QUIET: u32 = 50;
 
-/// When to unpin and pin: unpin at once if other programs are in the way, pin after a calm time.
-/// That time doubles if they are in the way again soon. So beside programs that always compute, the
-/// shards are rarely pinned.
+/// The pinning policy: unpin as soon as other programs interfere, and pin again after a calm
+/// period. That period doubles if the interference returns soon, so next to permanently busy
+/// programs the shards are rarely pinned.
 #[derive(Debug, Default)]
 struct Policy {
     state: State,
-    /// The calm time before the shards are pinned again.
+    /// The calm period required before the shards are pinned again.
     calm_for: Duration,
 }
 
@@ -152,8 +158,7 @@ impl Default for State {
     }
 }
 
-/// Other programs are in the way from the first value on, and no longer below the second. Between
-/// the two nothing changes.
+/// Hysteresis thresholds: crowding starts at the high value, and ends below the low one.
 const CROWDING_HIGH: f64 = 0.2;
 const CROWDING_LOW: f64 = 0.1;
 const CALM_FOR_MIN: Duration = Duration::from_secs(30);
@@ -164,7 +169,7 @@ impl Policy {
         matches!(self.state, State::Pinned { .. })
     }
 
-    /// Takes a new measurement. Returns the change that it calls for.
+    /// Records a new measurement, and returns the change that it calls for.
     fn update(&mut self, now: Now, crowding: f64) -> Option<Move> {
         match self.state {
             State::Pinned { since } if crowding >= CROWDING_HIGH => {
@@ -188,7 +193,7 @@ impl Policy {
         }
     }
 
-    /// Starts the calm time anew.
+    /// Restarts the calm period.
     fn postpone(&mut self, now: Now) {
         self.state = State::Unpinned { crowded_at: now };
     }
@@ -198,8 +203,9 @@ impl Policy {
 mod tests {
     use super::*;
 
-    /// Two shards over one second: the milliseconds that each ran and waited, and how often it got
-    /// a core. `helpers` is the time of other threads in this process.
+    /// Computes the crowding of two shards over one second. Each tuple has the milliseconds run,
+    /// the milliseconds waited, and the number of slices. `helpers` is the CPU time of this
+    /// process's other threads.
     fn crowding(is_pinned: bool, shards: [(u64, u64, u64); 2], helpers: u64) -> f64 {
         let second = Duration::from_secs(1);
         let before = Seen {
@@ -234,7 +240,7 @@ mod tests {
 
     #[test]
     fn threads_of_the_broker_do_not_count_as_crowding() {
-        // Workers compare passwords all the time on the core of a shard.
+        // Password workers run constantly on a shard's core.
         let logins = crowding(true, [(500, 500, 400), (900, 100, 100)], 600);
         assert!(logins < CROWDING_LOW, "{logins}");
         // Both shards are on the same core.
@@ -253,8 +259,8 @@ mod tests {
         assert!(idle < CROWDING_LOW, "{idle}");
     }
 
-    /// The changes in this many seconds, if other programs compute in some of them and disturb
-    /// pinned shards only.
+    /// Simulates `seconds` seconds and returns the changes. Other programs are busy when
+    /// `is_crowded` says so, and disturb only pinned shards.
     fn moves(seconds: u64, is_crowded: impl Fn(u64) -> bool) -> Vec<(u64, Move)> {
         let mut policy = Policy::default();
         let mut moves = Vec::new();

@@ -1,4 +1,4 @@
-//! Settings of the whole process: descriptor limit, behaviour on panic, randomness. *Start-up.*
+//! Process-wide settings: the descriptor limit, panic behaviour, and randomness. *Start-up.*
 
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -9,12 +9,12 @@ use trunkline_base::secrets::Secrets;
 use trunkline_os::logger::Logger;
 use trunkline_routing::auth::NonceKey;
 
-/// Descriptors for which there is room from the start: the default of `max_connections`. They take
-/// half a MiB of the kernel's memory.
+/// Initial size of the descriptor table, which is the default of `max_connections`. It takes half a
+/// MiB of kernel memory.
 const DESCRIPTORS: RawFd = 1 << 16;
 
-/// Raises the limit of open files to the allowed maximum: every connection needs one. Go programs
-/// do the same at their start.
+/// Raises the open file limit to the hard limit, because every connection needs a descriptor. Go
+/// programs do the same at startup.
 pub(super) fn raise_descriptor_limit(logger: &Logger) {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -27,16 +27,16 @@ pub(super) fn raise_descriptor_limit(logger: &Logger) {
     }
 }
 
-/// Has the kernel make room for the descriptors of many connections now. Otherwise it doubles its
-/// table when a connection comes, and the shard that accepts waits 10 to 30 ms each time.
+/// Grows the kernel's descriptor table up front. Otherwise the kernel doubles it on demand, which
+/// stalls the accepting shard for 10 to 30 ms each time.
 pub(super) fn enlarge_descriptor_table() {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let count = RawFd::try_from(limit).map_or(DESCRIPTORS, |limit| limit.min(DESCRIPTORS));
-    // The table stays when the descriptor is closed. If this fails, it grows later.
+    // The table keeps its size when the descriptor is closed. If this fails, it grows later.
     drop(fcntl_dupfd_cloexec(std::io::stderr(), count - 1));
 }
 
-/// Makes a panic end the process, in debug builds too (promise 8 of
+/// Makes any panic abort the process, in debug builds too (promise 8 of
 /// docs/internals/architecture.md).
 pub(super) fn abort_on_panic() {
     let default = std::panic::take_hook();
@@ -46,12 +46,12 @@ pub(super) fn abort_on_panic() {
     }));
 }
 
-/// The key that nonces are made from.
+/// Generates the key from which nonces are derived.
 pub fn nonce_key() -> Result<NonceKey, String> {
     random().map(NonceKey::new)
 }
 
-/// A generator of secrets for one thread.
+/// Creates a generator of secrets for one thread.
 pub(super) fn secrets() -> Result<Secrets, String> {
     random().map(Secrets::from_key)
 }
@@ -59,7 +59,7 @@ pub(super) fn secrets() -> Result<Secrets, String> {
 /// Random bytes from the kernel.
 fn random() -> Result<[u8; 32], String> {
     let mut random = [0; 32];
-    // The kernel returns so few bytes at once, or an error.
+    // A request this small is either filled completely or fails.
     match getrandom(&mut random, GetRandomFlags::empty()) {
         Ok(len) if len == random.len() => Ok(random),
         Ok(_) => Err("The kernel gave too few random bytes".to_owned()),

@@ -1,8 +1,7 @@
-//! The pid file and the ports file, by which other programs find a running server.
+//! The pid file and the ports file, through which other programs find a running server.
 //!
-//! *Control path.* Each file appears complete or not at all: it is written under another name and
-//! then renamed. As in nats-server, the pid file stays when the server exits, and the ports file is
-//! removed.
+//! *Control path.* Each file is written atomically, under a temporary name that is then renamed. As
+//! in nats-server, the pid file stays when the server exits, and the ports file is removed.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -22,7 +21,7 @@ use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::Identity;
 use trunkline_os::ownership;
 
-/// Writes the pid of this process to `path`: digits without a line end, readable by the owner only.
+/// Writes this process's pid to `path`, without a newline, and readable only by the owner.
 ///
 /// # Errors
 /// `Could not write pidfile: …`. nats-server logs this as fatal and exits with 1.
@@ -32,19 +31,19 @@ pub fn write_pid_file(path: &Path) -> Result<(), ProcessFileError> {
         .map_err(|error| ProcessFileError::new("Could not write pidfile: open", path, &error))
 }
 
-/// A written ports file. [`PortsFile::remove`] removes it; dropping it does not. A killed server
-/// leaves it behind too, so other programs cannot rely on its absence.
+/// A ports file on disk. [`PortsFile::remove`] removes it, but dropping it does not. A killed
+/// server also leaves it behind, so its presence does not prove that a server runs.
 #[derive(Debug)]
 pub struct PortsFile {
     path: PathBuf,
 }
 
 impl PortsFile {
-    /// Writes `<program>_<pid>.ports` into `directory`, with the URLs at which clients reach the
-    /// server, in lists. As in nats-server, it has the first list even if that is empty.
+    /// Writes `<program>_<pid>.ports` into `directory`, listing the URLs at which the server can be
+    /// reached. As in nats-server, the first list is written even if it is empty.
     ///
     /// # Errors
-    /// `Error writing ports file (…): …`. nats-server logs this as an error and goes on.
+    /// `Error writing ports file (…): …`. nats-server logs this as an error and continues.
     pub fn write(
         directory: &Path,
         identity: &Identity,
@@ -79,23 +78,24 @@ impl PortsFile {
     }
 }
 
-/// The addresses of all interfaces in their order, IPv4 before IPv6. Empty if they cannot be
-/// listed.
+/// The addresses of all interfaces, ordered by interface and with IPv4 before IPv6. Empty if they
+/// cannot be listed.
 ///
-/// A wildcard address is replaced by these, here and in `connect_urls` of `INFO`.
+/// They replace a wildcard address, here and in the `connect_urls` of `INFO`.
 pub fn interface_addresses() -> Vec<IpAddr> {
     let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     interfaces.sort_cold_by_key(|interface| (interface.index, interface.ip().is_ipv6()));
     interfaces.iter().map(if_addrs::Interface::ip).collect()
 }
 
-/// Why one of the files could not be written or removed. The text is nats-server's.
+/// Why the pid file or the ports file could not be written or removed, worded as in nats-server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProcessFileError(String);
 
 impl ProcessFileError {
     fn new(what: &str, path: &Path, error: &io::Error) -> ProcessFileError {
-        // Both files are written under another name, so their folder decides.
+        // Both files are created under a temporary name, so their directory's permissions are what
+        // matters.
         let advice = ownership::advice(path.parent().unwrap_or(path), error);
         let path = path.display();
         let error = go_error(error);
@@ -114,7 +114,7 @@ impl std::error::Error for ProcessFileError {}
 /// The name of a list in the ports file, and its URLs.
 pub type PortsList = (&'static str, Vec<String>);
 
-/// The content of the ports file: an object with one field for each list.
+/// The contents of the ports file: an object with one field per list.
 struct Ports<'a>(&'a [PortsList]);
 
 impl Serialize for Ports<'_> {
@@ -125,13 +125,13 @@ impl Serialize for Ports<'_> {
     }
 }
 
-/// The URLs of a port: one for each interface, if it listens on all.
+/// The URLs of a port. A wildcard listener has one per interface address.
 pub(super) fn urls((scheme, listening): (&str, SocketAddr)) -> Vec<String> {
     let url = |address| format!("{scheme}://{address}");
     addresses(listening).map(url).collect()
 }
 
-/// The addresses of a listener. One that listens on all addresses has those of all interfaces.
+/// The addresses of a listener, with a wildcard expanded to those of all interfaces.
 pub(super) fn addresses(listening: SocketAddr) -> impl Iterator<Item = SocketAddr> {
     let ips = if listening.ip().is_unspecified() {
         interface_addresses()
@@ -142,11 +142,11 @@ pub(super) fn addresses(listening: SocketAddr) -> impl Iterator<Item = SocketAdd
     ips.into_iter().map(with_port)
 }
 
-/// Replaces the file at `path` by `bytes` in one step. A pipe, a link or a device is not replaced
-/// but written to.
+/// Atomically replaces the file at `path` with `bytes`. A pipe, symlink or device is written to
+/// instead of replaced.
 ///
-/// In a folder that others may write to, such as `/tmp`, a link could point to any file of this
-/// process's user. So a link is followed only if that user or root owns it.
+/// In a world-writable directory such as `/tmp`, a planted symlink could point to any file of this
+/// process's user. A symlink is therefore followed only if that user or root owns it.
 fn write_whole(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let replaceable = match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.is_symlink() && !is_ours(&metadata) => {
@@ -162,7 +162,7 @@ fn write_whole(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
             .truncate(true)
             .create(true)
             .mode(mode)
-            // A pipe without a reader is then an error. Otherwise it would block the start.
+            // Fail on a pipe without a reader, rather than block startup.
             .custom_flags(libc::O_NONBLOCK)
             .open(path)?;
         return file.write_all(bytes);
@@ -178,14 +178,14 @@ fn write_whole(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     written
 }
 
-/// Whether it belongs to this process's user or to root.
+/// Whether the file belongs to this process's user or to root.
 fn is_ours(metadata: &fs::Metadata) -> bool {
     [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid())
 }
 
-/// Creates a file. Another process can guess its name and put something there, such as a link to
-/// one of our files. That is removed and never opened, and so is a file that an earlier process
-/// with the same pid has left.
+/// Creates a file exclusively. Another process can guess the name and plant something there, such
+/// as a symlink to one of our files. That is removed without being opened, and so is a leftover
+/// from an earlier process with the same pid.
 fn create_new(path: &Path, mode: u32) -> io::Result<fs::File> {
     let create = || {
         OpenOptions::new()
@@ -206,7 +206,7 @@ fn create_new(path: &Path, mode: u32) -> io::Result<fs::File> {
 
 /// As in nats-server.
 const PID_FILE_MODE: u32 = 0o600;
-/// Readable by all users, so that their tools find the server.
+/// World-readable, so that any user's tools can find the server.
 const PORTS_FILE_MODE: u32 = 0o644;
 
 #[cfg(test)]
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(fs::read_to_string(&victim).unwrap(), "precious");
         assert!(fs::symlink_metadata(&path).unwrap().is_file());
         assert!(!directory.join("not-there").exists());
-        // Another user has put a link in the place of the pid file.
+        // Another user has planted a symlink at the pid file's path.
         let link = directory.join("link.pid");
         std::os::unix::fs::symlink(&victim, &link).unwrap();
         let is_root = rustix::process::geteuid().is_root();

@@ -1,18 +1,17 @@
 //! Reloads the configuration file while the server runs. *Control path*, on the main thread.
 //!
-//! 1. First comes everything that can fail: reading, comparing, compiling accounts, opening the
-//!    log, loading certificates. A reload that fails here has changed nothing, and reports the
-//!    reason.
-//! 2. Then the main thread changes what it owns: files and the log.
-//! 3. Shard 0 gets the new settings, and tells the other shards to close clients if there are too
-//!    many. When it has finished, the other shards get the settings. When the last shard has
-//!    finished, the log says so.
+//! 1. All fallible steps come first: reading, comparing, compiling accounts, opening the log,
+//!    loading certificates. A reload that fails here has changed nothing, and reports the reason.
+//! 2. The main thread then updates what it owns: files and the log.
+//! 3. Shard 0 gets the new settings, and orders the other shards to close clients if there are too
+//!    many. When it has finished, the other shards get the settings. The reload is logged once the
+//!    last shard has finished.
 //!
 //! Invariants
-//! - There is one reload at a time. All requests that come meanwhile cause one more reload
-//!   afterwards.
-//! - Flags win over the file, as at the start.
-//! - If the kernel has chosen the port, a reload keeps it.
+//! - Only one reload runs at a time. All requests that arrive in the meantime are coalesced into
+//!   one further reload.
+//! - Flags take precedence over the file, as at startup.
+//! - If the kernel chose the port, a reload keeps it.
 
 use super::accounts::Waiter;
 use super::config_file::{self, ProcessSurroundings};
@@ -39,7 +38,7 @@ use trunkline_runtime::directive::{Directive, Reload};
 use trunkline_shards::account_loader::Outcome;
 use trunkline_shards::session::settings::Settings;
 
-/// How the server runs, and where its configuration comes from.
+/// The server's current configuration, and where it came from.
 #[derive(Debug)]
 pub(super) struct Running {
     /// `None` if the server runs without a configuration file.
@@ -48,33 +47,34 @@ pub(super) struct Running {
     pub(super) address: Option<SocketAddr>,
     /// The scheme and the address of the monitoring port.
     pub(super) monitored: Option<(&'static str, SocketAddr)>,
-    /// Makes the nonces. It stays the same until the process ends.
+    /// The key for nonces. It is fixed for the life of the process.
     pub(super) key: NonceKey,
-    /// JetStream as it was at the start. A reload can turn it off and on, but not open another
-    /// store.
+    /// The JetStream options at startup. A reload can turn JetStream off and on, but cannot open
+    /// another store.
     pub(super) store: Option<Jetstream>,
     pub(super) settings: Arc<Settings>,
     pub(super) listener_policies: ListenerPolicies,
     /// The certificates of the monitoring port.
     pub(super) tls: Option<Arc<Acceptor>>,
     pub(super) certificate_ends: CertificateEnds,
-    /// All certificates, so that one block can be renewed alone.
+    /// All loaded `tls` blocks, kept so that one block can be renewed on its own.
     pub(super) blocks: TlsBlocks,
     pub(super) watchers: Watchers,
 }
 
-/// A reload that has not reached all shards.
+/// A reload that has not reached all shards yet.
 #[derive(Debug)]
 pub(super) struct Reloading {
     reload: Reload,
     /// The number of shards that have not finished.
     waiting: usize,
-    /// Another reload was requested meanwhile.
+    /// Another reload was requested in the meantime.
     again: bool,
-    /// Requests that wait for the outcome of this reload, and of the next one.
+    /// Requests that await the outcome of this reload. `askers_of_next` await the next one.
     askers: Vec<ReloadReply>,
     askers_of_next: Vec<ReloadReply>,
-    /// Only the tokens of accounts or the cluster have changed, and these wait for that.
+    /// Set if only account tokens or the topology changed. Holds the work that waits for the
+    /// change.
     waiters: Option<Vec<(Waiter, Outcome)>>,
 }
 
@@ -90,12 +90,12 @@ struct Prepared {
 }
 
 impl Broker<'_> {
-    /// Reads the file again, and applies what has changed.
+    /// Rereads the configuration file, and applies the changes.
     pub(super) fn reload(&mut self, asker: Option<ReloadReply>) {
         self.reload_for(asker.into_iter().collect());
     }
 
-    /// The same, for several requests that wait for the outcome.
+    /// Like `reload`, for several requests that await the outcome.
     fn reload_for(&mut self, askers: Vec<ReloadReply>) {
         if let Some(reloading) = &mut self.reloading {
             reloading.again = true;
@@ -115,7 +115,7 @@ impl Broker<'_> {
         }
     }
 
-    /// A shard has finished the reload.
+    /// Handles a shard's report that it has finished the reload.
     pub(super) fn hear_reloaded(&mut self, shard: ShardId) {
         let Some(reloading) = &mut self.reloading else {
             return;
@@ -146,7 +146,7 @@ impl Broker<'_> {
                 self.log(Level::Error, why);
             }
             match &mut self.operator_mode {
-                // The accounts of the new configuration follow.
+                // The reload completes only once the new configuration's accounts are applied too.
                 Some(mode) => mode.loader().after_changes(Waiter::Reload(askers)),
                 None => self.end_reload(askers),
             }
@@ -157,7 +157,7 @@ impl Broker<'_> {
         }
     }
 
-    /// The configuration holds on all shards.
+    /// Completes a reload, once the configuration is in effect on all shards.
     pub(super) fn end_reload(&mut self, askers: Vec<ReloadReply>) {
         let file = self.running.settings.options.config_file.as_ref();
         let digest = file.map(|file| format!("({})", file.digest));
@@ -168,7 +168,7 @@ impl Broker<'_> {
         self.service_manager.ready();
     }
 
-    /// Shows the new configuration on the monitor's pages. It holds on all shards now.
+    /// Passes the new configuration to the monitor, once it is in effect on all shards.
     pub(super) fn tell_monitor(&self) {
         let Some(monitor) = &self.monitor else {
             return;
@@ -189,7 +189,7 @@ impl Broker<'_> {
         }
     }
 
-    /// Does everything that can fail, and changes nothing.
+    /// Performs all fallible steps of a reload, without changing anything.
     fn prepare(&self) -> Result<Prepared, String> {
         let Running {
             request,
@@ -231,7 +231,8 @@ impl Broker<'_> {
         let warnings = configured.warnings.iter().map(Fault::headline);
         let of_memory = options.memory_warning();
         let of_memory = of_memory.filter(|_| options.jetstream != old.jetstream);
-        // The notes on the file come at each reading, and other warnings when their cause is new.
+        // Notes about the file are repeated on each reload. Other warnings appear only when they
+        // are new.
         let known = old.warnings();
         let file = options.config_file.as_ref();
         let is_note = |text: &String| file.is_some_and(|it| it.notes.contains(text));
@@ -286,7 +287,7 @@ impl Broker<'_> {
         self.distribute(reload, askers, None);
     }
 
-    /// Hands out settings that have the same configuration as those before.
+    /// Distributes new settings that are based on the current configuration.
     pub(super) fn distribute_settings(&mut self, next: Settings, waiters: Vec<(Waiter, Outcome)>) {
         self.running.settings = Arc::new(next);
         let reload = Reload {
@@ -297,7 +298,7 @@ impl Broker<'_> {
         self.distribute(reload, Vec::new(), Some(waiters));
     }
 
-    /// Hands new settings to shard 0. The others get them when it has finished.
+    /// Sends new settings to shard 0. The other shards get them once it has finished.
     fn distribute(
         &mut self,
         reload: Reload,
@@ -316,7 +317,7 @@ impl Broker<'_> {
         self.send(first, || Directive::Reload(Box::new(reload.clone())));
     }
 
-    /// Writes the pid file and the ports file to their new places. The old pid file stays, as in
+    /// Writes the pid file and the ports file to their new paths. The old pid file stays, as in
     /// nats-server.
     fn move_files(&mut self, old: &Options) {
         let options = &self.running.settings.options;
@@ -326,7 +327,7 @@ impl Broker<'_> {
             .filter(|path| old.pid_file.as_ref() != Some(path))
             && let Err(error) = process_files::write_pid_file(path)
         {
-            // nats-server's text comes first, then Go's name for the error.
+            // Use nats-server's prefix, followed by Go's wording of the error.
             let text = error.to_string();
             let why = text.strip_prefix("Could not write pidfile: ");
             let text = format!("Failed to write pidfile: {}", why.unwrap_or(&text));
@@ -343,7 +344,7 @@ impl Broker<'_> {
         self.write_ports_file();
     }
 
-    /// Writes the ports file, if the options name a folder for it.
+    /// Writes the ports file, if a directory is configured for it.
     pub(super) fn write_ports_file(&mut self) {
         let Running {
             identity,
@@ -372,7 +373,7 @@ fn answer(askers: Vec<ReloadReply>, outcome: &Result<(), String>) {
     }
 }
 
-/// Whether both options have the same log.
+/// Whether both sets of options have the same logging configuration.
 fn logs_alike(old: &Options, new: &Options) -> bool {
     let of = |options: &Options| {
         (

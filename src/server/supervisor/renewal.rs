@@ -1,11 +1,12 @@
-//! Takes up the changed files of `tls` blocks with `watch_files`. *Control path*, on the main
+//! Applies the changed files of `tls` blocks with `watch_files`. *Control path*, on the main
 //! thread.
 //!
 //! Invariants
-//! - The configuration file is not read. The options stay those of the last reload.
-//! - A block takes all of its files or none. A faulty block holds up no other block.
-//! - No file is touched here, because it may hang. The threads of `watchers` do that.
-//! - New certificates take the way of a reload to the shards, so they wait while one is under way.
+//! - The configuration file is not read, so the options remain those of the last reload.
+//! - A block adopts all of its files or none. A faulty block does not hold up the others.
+//! - This module does no file I/O, which may hang. The threads of `watchers` do that.
+//! - New certificates are distributed to the shards like a reload, so they wait while one is in
+//!   progress.
 
 use super::watchers::FileEvent;
 use super::{Broker, listening};
@@ -16,13 +17,13 @@ use trunkline_base::log::Level;
 const OLD_ONES_STAY: &str = "the old ones stay in use";
 
 impl Broker<'_> {
-    /// How long until [`Broker::advance_certificates`] has something to do.
+    /// The time until [`Broker::advance_certificates`] is next due.
     pub(super) fn certificates_due_in(&self) -> Option<Duration> {
         let at = self.running.watchers.deadline()?;
         self.reloading.is_none().then(|| at.since(self.clock.now()))
     }
 
-    /// If a round is due, takes up the files that have changed, and asks for the next looks.
+    /// If a round is due, applies the files that have changed, and requests the next polls.
     pub(super) fn advance_certificates(&mut self) {
         if self.certificates_due_in() != Some(Duration::ZERO) {
             return;
@@ -31,7 +32,7 @@ impl Broker<'_> {
         let running = &mut self.running;
         let mut lines = Vec::new();
         let mut is_renewed = false;
-        // Several blocks may name the same files.
+        // Deduplicate log lines, because several blocks may name the same files.
         let mut say = |level: Level, text: String| {
             let line = (level, text);
             if !lines.contains(&line) {
@@ -78,7 +79,7 @@ impl Broker<'_> {
         }
     }
 
-    /// Gives the certificates to all threads that make handshakes.
+    /// Distributes the certificates to all threads that perform handshakes.
     fn distribute_certificates(&mut self) {
         let blocks = self.running.blocks.clone();
         let settings = Arc::clone(&self.running.settings);

@@ -1,8 +1,8 @@
-//! Reports the broker's state to a service manager: making progress, ready, reloading, alive,
-//! stopping (systemd's protocol `sd_notify`).
+//! Reports the broker's state to a service manager with systemd's `sd_notify` protocol: making
+//! progress, ready, reloading, alive, stopping.
 //!
-//! *Control path.* Without a service manager (`NOTIFY_SOCKET` is empty or not set) it does nothing.
-//! A failed report is a line in the log.
+//! *Control path.* Does nothing if `NOTIFY_SOCKET` is empty or unset. A failed report is only
+//! logged.
 
 use super::watchdog::Ticker;
 use sd_notify::NotifyState;
@@ -16,16 +16,17 @@ use trunkline_base::log::{Level, Record};
 use trunkline_os::logger::Logger;
 use trunkline_os::progress;
 
-/// Time that lame duck mode may take beyond its duration before the service manager gives up.
+/// How long lame duck mode may overrun its duration before the service manager gives up.
 const LAME_DUCK_GRACE: Duration = Duration::from_secs(30);
 
-/// Time that a start or a stop may go without progress: systemd's default for a whole start.
+/// How long startup or shutdown may go without progress. This is systemd's default timeout for a
+/// whole start.
 const STALL_MAX: Duration = Duration::from_secs(90);
 
 /// How often progress is reported.
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
-/// How long a report waits for a service manager that does not read.
+/// Send timeout, in case the service manager does not read.
 const SEND_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Sends reports to the service manager, if there is one.
@@ -39,18 +40,18 @@ impl<'a> ServiceManager<'a> {
         ServiceManager { logger }
     }
 
-    /// The interval at which it wants signs of life.
+    /// The interval at which to send watchdog keep-alives, if the service manager wants them.
     pub(super) fn watchdog_interval() -> Option<Duration> {
         socket_name()?;
-        // Half the time limit, as its manual recommends.
+        // Half the timeout, as systemd's manual recommends.
         let half = sd_notify::watchdog_enabled()? / 2;
         (!half.is_zero()).then_some(half)
     }
 
-    /// Asks for more time whenever there was [`progress`], until the result is dropped.
+    /// Requests a timeout extension whenever there was [`progress`], until the result is dropped.
     ///
     /// # Errors
-    /// When the thread cannot be started.
+    /// If the thread cannot be spawned.
     pub(super) fn report_progress() -> io::Result<Option<Ticker>> {
         if socket_name().is_none() {
             return Ok(None);
@@ -59,10 +60,11 @@ impl<'a> ServiceManager<'a> {
         let every = watchdog.map_or(PROGRESS_EVERY, |every| every.min(PROGRESS_EVERY));
         let mut observer = progress::Observer::from_now();
         let report = move || {
-            // A failure is logged once, by the report that ends the start or begins the stop.
+            // Errors are ignored here. They are logged once, by the report that ends startup or
+            // begins shutdown.
             if observer.take_progress() {
-                // Some managers run the watchdog from the start on. The sign of life goes first
-                // and alone: in systemd it takes back an extension of the watchdog's time.
+                // Some managers run the watchdog during startup. Send the keep-alive first and
+                // separately, because in systemd it cancels an extension of the watchdog timeout.
                 if watchdog.is_some() {
                     let _ = send(&[NotifyState::Watchdog]);
                 }
@@ -78,14 +80,14 @@ impl<'a> ServiceManager<'a> {
     }
 
     pub(super) fn reloading(&self) {
-        // The time lets the service manager match this report with its request.
+        // The timestamp lets the service manager match this report with its request.
         match NotifyState::monotonic_usec_now() {
             Ok(now) => self.report(&[NotifyState::Reloading, now]),
             Err(_) => self.report(&[NotifyState::Reloading]),
         }
     }
 
-    /// A reload was refused, and the old configuration stays.
+    /// Reports that a reload was rejected, and that the old configuration stays in effect.
     pub(super) fn reload_refused(&self) {
         let status = "Running; the last reload was refused, see the log";
         self.report(&[NotifyState::Ready, NotifyState::Status(status)]);
@@ -95,7 +97,7 @@ impl<'a> ServiceManager<'a> {
         self.report(&[NotifyState::Watchdog]);
     }
 
-    /// Clients are being closed, which takes `duration`.
+    /// Reports that clients are being disconnected over `duration`.
     pub(super) fn lame_duck(&self, duration: Duration) {
         self.report(&[
             NotifyState::Stopping,
@@ -120,7 +122,8 @@ impl<'a> ServiceManager<'a> {
     }
 }
 
-/// Asks for this much time from now on. The crate's own state is limited to an hour.
+/// Formats a request for `time` more from now. The `sd_notify` crate's own variant is limited to
+/// about an hour.
 fn extension(time: Duration) -> String {
     let microseconds = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     format!("EXTEND_TIMEOUT_USEC={microseconds}")
@@ -130,7 +133,8 @@ fn socket_name() -> Option<OsString> {
     std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())
 }
 
-/// Sends one datagram. The crate's own function takes an abstract name (`@name`) for a path.
+/// Sends one datagram. The `sd_notify` crate's own function mistakes an abstract name (`@name`) for
+/// a path.
 fn send(states: &[NotifyState<'_>]) -> io::Result<()> {
     let Some(name) = socket_name() else {
         return Ok(());

@@ -1,12 +1,12 @@
-//! Handles signals from the start of the process on. *Start-up; then a thread of its own.*
+//! Handles signals from the start of the process. *Start-up; then a thread of its own.*
 //!
-//! - No signal is lost. HUP and USR1 during the start wait in the inbox, and the main thread
-//!   handles them when the start is over.
-//! - Until clients are let in, TERM, INT and USR2 end the process at once. The start may wait long
-//!   for a configuration file, a name server or the store, which survives an end at any time.
-//! - Signals that do not end a Go program do not end the broker: SIGIO and similar ones are
+//! - No signal is lost. HUP and USR1 received during startup wait in the inbox, and the main thread
+//!   handles them afterwards.
+//! - Until clients are accepted, TERM, INT and USR2 exit the process immediately. Startup may block
+//!   for long on a configuration file, a name server or the store, and the store is crash-safe.
+//! - Signals that do not terminate a Go program do not terminate the broker: SIGIO and the like are
 //!   ignored.
-//! - QUIT and ABRT end it at once, also as the first process of a container.
+//! - QUIT and ABRT terminate it immediately, even as a container's first process.
 #![allow(clippy::disallowed_types, reason = "no shard takes this lock")]
 
 use super::main_loop::signal_text;
@@ -27,7 +27,7 @@ use trunkline_runtime::unix_listener::SocketFile;
 
 /// Signals that the main thread handles.
 const HEEDED: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2];
-/// Signals that end a process by default. Go's runtime ignores them.
+/// Signals that terminate a process by default, but that Go's runtime ignores.
 const HARMLESS: [i32; 7] = [
     SIGALRM,
     SIGIO,
@@ -38,7 +38,7 @@ const HARMLESS: [i32; 7] = [
     libc::SIGPWR,
 ];
 
-/// The main thread's messages, and a sender for them.
+/// The main thread's message queue, and a sender for it.
 #[derive(Debug)]
 pub struct Inbox {
     pub(super) messages: Receiver<Message>,
@@ -46,27 +46,28 @@ pub struct Inbox {
     pub(super) start: Arc<Start>,
 }
 
-/// The state of the start, for the signals' thread.
+/// The state of startup, shared with the signal thread.
 #[derive(Debug, Default)]
 pub(super) struct Start(Mutex<StartState>);
 
 #[derive(Debug, Default)]
 struct StartState {
     logger: Option<Logger>,
-    /// USR2 has come before there was a log.
+    /// USR2 arrived before there was a log.
     wants_lame_duck: bool,
-    /// Files that an early end removes.
+    /// Socket files to remove on an early exit.
     files: Vec<Weak<SocketFile>>,
     is_over: bool,
 }
 
 impl Inbox {
-    /// Starts to catch signals.
+    /// Starts catching signals.
     ///
     /// # Errors
-    /// When the process is out of descriptors or threads.
+    /// If the process is out of descriptors or threads.
     pub fn open() -> io::Result<Inbox> {
-        // The kernel gives process 1 no signal that it does not catch. The code is nats-server's.
+        // The kernel delivers to PID 1 only the signals that it has handlers for. The exit code is
+        // nats-server's.
         if std::process::id() == 1 {
             for signal in [SIGQUIT, SIGABRT] {
                 register_conditional_shutdown(signal, 2, Arc::new(true.into()))?;
@@ -99,7 +100,7 @@ impl Inbox {
         })
     }
 
-    /// Lets the signals' thread log.
+    /// Gives the signal thread a logger.
     pub(super) fn log_to(&self, logger: &Logger) {
         let mut start = self.start.lock();
         start.logger = Some(logger.clone());
@@ -109,8 +110,8 @@ impl Inbox {
     }
 }
 
-/// Runs `register` while signals wait. signal-hook installs its handler shortly before it knows
-/// what to do with the signal: one that arrived in between would be lost.
+/// Runs `register` with all signals blocked. signal-hook installs its handler shortly before it
+/// registers the action, so a signal that arrived in between would be lost.
 fn held_back(register: impl FnOnce() -> io::Result<Signals>) -> io::Result<Signals> {
     let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let signals = register();
@@ -120,11 +121,12 @@ fn held_back(register: impl FnOnce() -> io::Result<Signals>) -> io::Result<Signa
 
 impl Start {
     fn lock(&self) -> MutexGuard<'_, StartState> {
-        // A panic ends the process.
+        // Poisoning can be ignored, because a panic aborts the process.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs `open` while signals wait. An early end removes the file that it returns.
+    /// Runs `open` while holding off the signal thread, and registers the returned file for removal
+    /// on an early exit.
     pub(super) fn open_socket<S>(
         &self,
         open: impl FnOnce() -> io::Result<(S, SocketFile)>,
@@ -136,15 +138,15 @@ impl Start {
         Ok((socket, file))
     }
 
-    /// From now on all signals go to the main thread, which takes leave of clients and servers.
+    /// Ends startup. From now on, all signals go to the main thread, which shuts down gracefully.
     pub(super) fn finish(&self) {
         self.lock().is_over = true;
     }
 }
 
 impl StartState {
-    /// Ends the process if the signal asks for it and the start is not over. Lame duck mode has no
-    /// clients to wait for then.
+    /// Exits the process if the signal requests it and startup has not finished. At that point,
+    /// lame duck mode has no clients to wait for.
     fn end_early(&mut self, signal: i32) {
         if self.is_over || !matches!(signal, SIGINT | SIGTERM | SIGUSR2) {
             return;

@@ -96,8 +96,9 @@ impl<'a> Broker<'a> {
         let (monitor, monitored) = open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
         let server_ports = ServerPorts::open(options)?;
         let (mut listening_sockets, listeners) = OpenListeners::open(options, &inbox.start)?;
-        // After the ports, which a second server with this configuration does not get, and before
-        // the store: tools need the file to signal a server that starts.
+        // Write the pid file after opening the ports, which fails for a second server with this
+        // configuration, but before opening the store, so that tools can signal a server that is
+        // still starting.
         if let Some(path) = &options.pid_file {
             process_files::write_pid_file(path).map_err(|error| error.to_string())?;
         }
@@ -117,7 +118,7 @@ impl<'a> Broker<'a> {
         };
         info.topology = Arc::new(cluster::first_topology(options, &ports)?);
         let key = process::nonce_key()?;
-        // A reload compares the port with the one that the kernel has chosen.
+        // Record the port that the kernel chose, for a reload to compare against.
         let mut resolved = Options {
             port: address.map_or(options.port, |address| address.port()),
             ..options.clone()
@@ -264,7 +265,7 @@ impl<'a> Broker<'a> {
         Ok(broker)
     }
 
-    /// Prepares the thread for resolvers, callouts, OpenID Connect and grants.
+    /// Prepares the lookup thread, which serves resolvers, callouts, OpenID Connect and grants.
     fn plan_lookups(
         &mut self,
         keys: ServerKeys,
@@ -283,13 +284,13 @@ impl<'a> Broker<'a> {
         self.tend_lookups()
     }
 
-    /// Starts that thread when the options first need it, and tells it their issuers.
+    /// Starts the lookup thread once the options need it, and passes it the configured issuers.
     pub(super) fn tend_lookups(&mut self) -> Result<(), String> {
         let options = &self.running.settings.options;
         if let Some((dependencies, sender)) =
             self.unstarted_lookups.take_if(|_| options.needs_lookups())
         {
-            // The main thread reads no more messages when the server stops.
+            // The send fails once the server is stopping, which is harmless.
             let lookups = Lookups::start(dependencies, move |fetched| {
                 drop(sender.send(Message::Fetched(fetched)))
             });
@@ -302,7 +303,7 @@ impl<'a> Broker<'a> {
         Ok(())
     }
 
-    /// Starts the thread for HTTP, if it has a listener.
+    /// Starts the HTTP thread, if it has any listener.
     fn start_http(
         &mut self,
         sockets: Vec<(ListenerId, OwnedFd)>,
@@ -328,8 +329,8 @@ impl<'a> Broker<'a> {
         Ok(())
     }
 
-    /// Opens all pages of the monitor, and starts the system services if there is a system account.
-    /// Returns the pages for the console's port, if there is one.
+    /// Enables all of the monitor's pages, and starts the system services if there is a system
+    /// account. Returns the pages for the console's port, if there is one.
     fn start_services(
         &mut self,
         monitor: Option<monitor::Starting>,
@@ -349,7 +350,7 @@ impl<'a> Broker<'a> {
                 secrets,
                 account_changes,
                 reload: system::AskReload(Box::new(move |reply| {
-                    // The main thread reads no more messages when the server stops.
+                    // The send fails once the server is stopping, which is harmless.
                     let _ = sender.send(Message::ReloadAsked(reply));
                 })),
                 claims: system::AskClaims(Box::new(move |request| {
@@ -379,7 +380,7 @@ impl<'a> Broker<'a> {
         }
     }
 
-    /// Logs what clients need to connect.
+    /// Logs what clients need in order to connect.
     fn log_requirements(&self, options: &Options) {
         if let Some(tls) = &options.tls {
             let is_optional =
@@ -408,7 +409,7 @@ impl<'a> Broker<'a> {
                 Ok(Message::Report(Report::Failed(shard, why))) => {
                     return Err(format!("Shard {shard} {why}"));
                 }
-                // Signals and clients may arrive during the start. `watch` handles these messages
+                // Signals and clients may arrive during startup. `watch` handles these messages
                 // later.
                 Ok(
                     early @ (Message::Signal(_)
@@ -452,7 +453,7 @@ fn announce(logger: &Logger, identity: &Identity, server_id: &str, server_name: 
 /// The scheme and the address of the monitoring port.
 type MonitorAddress = (&'static str, SocketAddr);
 
-/// Opens the monitoring port, if there is one. Health checks are answered from now on.
+/// Opens the monitoring port, if one is configured. Health checks are answered from then on.
 fn open_monitor(
     options: &Options,
     tls: Option<&Acceptor>,

@@ -1,6 +1,6 @@
-//! The end of a running broker: streams hand over and answer, connections close, and files go to
-//! the disk. *Control path.* Each step has a time limit, so a shard or a disk that hangs cannot
-//! prevent it.
+//! Shuts down a running broker: streams hand over leadership and answer pending requests,
+//! connections close, and files are synced. *Control path.* Each step has a timeout, so a hung
+//! shard or disk cannot prevent the shutdown.
 
 use super::service_manager::ServiceManager;
 use super::watchdog::Watchdog;
@@ -16,23 +16,25 @@ use trunkline_runtime::directive::{Directive, Report};
 /// How long the shards may take to close their connections.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// How long the streams may take before that.
+/// How long the streams may take to answer their pending requests, before connections are closed.
 const STREAMS_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// How long their leaders may take to hand over, and how often the shards are asked about that.
+/// How long stream leaders may take to hand over. The next constant is the interval for polling the
+/// shards.
 const HANDOVER_WAIT_MAX: Duration = Duration::from_secs(3);
 const HANDOVER_LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// How long the last sync may go without progress, and how often to look whether it is over.
+/// How long the final sync may go without progress. The next constant is the interval for polling
+/// it.
 const SYNC_STALL_MAX: Duration = Duration::from_secs(30);
 const SYNC_LOOK_EVERY: Duration = Duration::from_millis(2);
 
 impl Broker<'_> {
     pub(super) fn stop(mut self, hands_over: bool) {
         self.info("Initiating Shutdown...");
-        // From here on only the waits below limit the time.
+        // Disable the watchdog: from here on, only the timeouts below apply.
         self.watchdog = Watchdog::default();
-        // Without this thread, the service manager's own time limit holds.
+        // If the thread cannot start, the service manager's own timeout applies.
         let _reports = ServiceManager::report_progress();
         self.service_manager.stopping();
         if self.archive.take().is_some_and(|archive| !archive.stop()) {
@@ -70,8 +72,8 @@ impl Broker<'_> {
         self.info("Server Exiting..");
     }
 
-    /// Lets other servers take the lead of replicated streams. Returns when these have answered
-    /// all that they have taken, and all that was on its way to them.
+    /// Transfers the leadership of replicated streams to other servers. Returns once the streams
+    /// have answered all requests that they accepted or that were in flight to them.
     #[allow(clippy::disallowed_methods, reason = "this thread may wait")]
     fn hand_over_streams(&self) {
         if self.running.store.is_none() || self.running.settings.options.cluster.is_none() {
@@ -90,13 +92,14 @@ impl Broker<'_> {
         }
     }
 
-    /// Lets the streams answer the pull requests that wait. Returns when the answers are on their
-    /// way to the shards of the clients, which are closed after this.
+    /// Lets the streams answer their pending pull requests. Returns once the responses are on their
+    /// way to the clients' shards, which then close the clients.
     fn stop_streams(&self) {
         let (sender, reports) = std::sync::mpsc::channel();
         self.send_to_all(|| Directive::StopStreams(sender.clone()));
         drop(sender);
-        // Each shard drops its sender. One that hangs must not keep the server from stopping.
+        // Each shard drops its sender when done. A hung shard must not keep the server from
+        // stopping.
         let _ = reports.recv_timeout(STREAMS_WAIT_MAX);
     }
 
@@ -108,8 +111,8 @@ impl Broker<'_> {
             let left = STOP_WAIT_MAX.saturating_sub(self.clock.now().since(began));
             match self.messages.recv_timeout(left) {
                 Ok(Message::Report(Report::Stopped(_) | Report::Failed(..))) => running -= 1,
-                // The broker is stopping already. A client that asks for a reload learns it when
-                // its request is dropped.
+                // Ignore other messages while stopping. A client that requested a reload finds out
+                // when its request is dropped.
                 Ok(_) => {}
                 Err(_) => return false,
             }
@@ -117,8 +120,8 @@ impl Broker<'_> {
         true
     }
 
-    /// The last thread of a shard ends only when all written segments are synced. Waits for that
-    /// while it makes progress, or until INT. Returns whether it is over.
+    /// Waits for the shards' threads, the last of which exits only once all written segments are
+    /// synced. Gives up on SIGINT, or if progress stalls. Returns whether the sync completed.
     fn wait_for_last_sync(&self) -> bool {
         if self.running.store.is_none() {
             return true;

@@ -1,5 +1,5 @@
-//! What the machine has for the server and its streams, and what a reload may change about their
-//! store. *Control path.*
+//! Derives the server's memory and storage limits from the machine, and restricts what a reload may
+//! change about the store. *Control path.*
 
 use std::path::{Path, PathBuf};
 use trunkline_base::log::{Level, Record};
@@ -10,21 +10,23 @@ use trunkline_configuration::model::{Account, JetstreamLimits};
 use trunkline_disk::directory::is_store;
 use trunkline_os::machine::{capacity, memory};
 
-/// If the disk does not tell its size. This is nats-server's.
+/// The fallback if the disk's free space is unknown, as in nats-server.
 const DISK_DEFAULT: u64 = 1 << 40;
 
-/// The directory in `store_dir` that has the store.
+/// The subdirectory of `store_dir` that holds the store.
 const STORE: &str = "jetstream";
 
-/// Finds the limit of memory, the store, and what the disk has for it: three quarters of what is
-/// free. What its files take already is added, so that a restart does not lower the limit.
+/// Determines the memory limit, the store's directory, and its disk limit. That is three quarters
+/// of the free space plus the space that the store already uses, so that a restart does not lower
+/// it.
 ///
 /// # Errors
-/// nats-server's text, if the limits of the accounts promise more than there is.
+/// nats-server's message, if the accounts' limits add up to more than is available.
 pub(super) fn find(options: &mut Options) -> Result<(), String> {
     let budget = memory::budget(options.memory_limit);
     options.memory = budget;
-    // A restore holds a whole message in this budget, of which one account gets seven eighths.
+    // A restore holds a whole message in this budget, of which one account gets at most seven
+    // eighths.
     let assets_min = u64::from(options.max_payload) * 3 / 2;
     let Some(jetstream) = &mut options.jetstream else {
         return Ok(());
@@ -45,14 +47,14 @@ pub(super) fn find(options: &mut Options) -> Result<(), String> {
         assets: budget.part(Part::Assets).max(assets_min),
     };
     if options.cluster.is_some() {
-        // The accounts share the space of all servers.
+        // In a cluster, the accounts share the space of all servers.
         return Ok(());
     }
     fit_accounts(jetstream, &options.accounts)
         .map_err(|why| format!("Can't start JetStream: {why}"))
 }
 
-/// What the log says about the limit of memory that [`find`] has found.
+/// The log lines about the memory limit that [`find`] has determined.
 pub(super) fn memory_records(options: &Options) -> Vec<Record> {
     let budget = options.memory;
     let available = memory::available();
@@ -66,8 +68,8 @@ pub(super) fn memory_records(options: &Options) -> Vec<Record> {
     std::iter::once(limit).chain(warnings).collect()
 }
 
-/// The `store_dir` that is meant, if `directory` is a store itself and has none in it. The log and
-/// `/varz` show the directory of the store, so operators name that one.
+/// Returns the intended `store_dir` if `directory` is itself a store and contains none. The log and
+/// `/varz` show the store's directory, so operators tend to configure that one.
 fn parent_of_store(directory: &Path) -> Option<PathBuf> {
     if !is_store(directory) || is_store(&directory.join(STORE)) {
         return None;
@@ -77,7 +79,7 @@ fn parent_of_store(directory: &Path) -> Option<PathBuf> {
     parent.map(Path::to_owned)
 }
 
-/// What an operator should know about the `store_dir` that is configured.
+/// A warning for the operator if the configured `store_dir` is itself a store.
 pub(super) fn warning(options: &Options) -> Option<String> {
     let directory = options.jetstream.as_ref()?.directory();
     let shown = directory.display();
@@ -92,11 +94,11 @@ pub(super) fn warning(options: &Options) -> Option<String> {
     }
 }
 
-/// Checks that the server has what the limits of the accounts promise. The default of
-/// `max_memory_store` grows to what they promise.
+/// Checks that the server can provide the sum of the accounts' limits. The default of
+/// `max_memory_store` grows to that sum.
 ///
 /// # Errors
-/// nats-server's text, with the first account that does not fit, and the numbers.
+/// nats-server's message, extended with the first account that does not fit, and the numbers.
 fn fit_accounts(jetstream: &mut Jetstream, accounts: &[Account]) -> Result<(), String> {
     let check = |limit: fn(&JetstreamLimits) -> i64,
                  max: u64,
@@ -129,11 +131,12 @@ fn fit_accounts(jetstream: &mut Jetstream, accounts: &[Account]) -> Result<(), S
     check(|limits| limits.max_storage, jetstream.file_store(), texts).map(|_| ())
 }
 
-/// Gives new options the limit of memory of the `old` ones, and the store that the server has
-/// opened at its start. `None`: it has none.
+/// Carries the `old` memory limit and the store opened at startup over to new options. `opened` is
+/// `None` if the server has no store.
 ///
 /// # Errors
-/// nats-server's text, if they need another store, or if a start with their limits would fail.
+/// nats-server's message, if the new options need a different store, or if startup would fail with
+/// their limits.
 pub(super) fn keep(
     options: &mut Options,
     old: &Options,
@@ -143,17 +146,17 @@ pub(super) fn keep(
     options.was_replicated = old.has_replicas() && !options.is_replicated();
     match (&mut options.jetstream, opened) {
         (None, _) => Ok(()),
-        // The comparison of the options refuses this by the name of streaming.
+        // The comparison of the options rejects this later, with an error that names streaming.
         (Some(_), None) if options.streaming.is_some() => Ok(()),
         (Some(_), None) => {
             Err("config reload not supported for JetStream: old=false, new=true".to_owned())
         }
-        // Also if JetStream has been off in between.
+        // This applies even if JetStream was turned off in between.
         (Some(jetstream), Some(opened)) if jetstream.archive != opened.archive => {
             Err("config reload not supported for the archive of jetstream".to_owned())
         }
         (Some(jetstream), Some(opened)) => {
-            // A reload lowers no default.
+            // A reload never lowers a default.
             let running = old.jetstream.as_ref().unwrap_or(opened);
             jetstream.found = running.found;
             if let Some(parent) = parent_of_store(jetstream.directory()) {

@@ -1,5 +1,5 @@
-//! Starts the threads of a broker: one for each shard, and those that send messages to the main
-//! thread. *Control path.*
+//! Starts a broker's threads: one per shard, and those that send messages to the main thread.
+//! *Control path.*
 
 use super::service_manager::ServiceManager;
 use super::watchdog::Ticker;
@@ -48,15 +48,15 @@ use trunkline_wal::Replay;
 pub(super) struct Spawned {
     pub(super) bells: Doorbells,
     pub(super) account_changes: AccountChanges,
-    /// With JetStream.
+    /// Present only with JetStream.
     pub(super) history: Option<HistorySource>,
     pub(super) shards: Vec<JoinHandle<()>>,
     pub(super) ticker: Option<Ticker>,
     pub(super) lookup_jobs: tokio::sync::mpsc::Receiver<LookupJob>,
     pub(super) link_news: UnboundedReceiver<(ClientNumber, LinkNews)>,
-    /// Numbers the events of all shards.
+    /// The sequence counter for the events of all shards.
     pub(super) events: Sequence,
-    /// With JetStream.
+    /// Present only with JetStream.
     pub(super) store: Option<Arc<StoreFigures>>,
     /// Why the shards are not pinned to cores; `None` if they are.
     pub(super) unpinned: Option<String>,
@@ -65,7 +65,7 @@ pub(super) struct Spawned {
 /// Starts all threads.
 ///
 /// # Errors
-/// When a part could not be started.
+/// If any component could not be started.
 #[expect(clippy::too_many_arguments, reason = "a start calls it once")]
 pub(super) fn spawn(
     settings: &Arc<Settings>,
@@ -90,10 +90,11 @@ pub(super) fn spawn(
     let ticker = tick(sender.clone()).map_err(failed("Could not start a thread"))?;
     let reporting = sender.clone();
     let reports = Reports::new(move |report| {
-        // The main thread reads no more reports when the process is about to exit.
+        // The send fails once the process is about to exit, which is harmless.
         let _ = reporting.send(Message::Report(report));
     });
-    // Before shards are pinned: a new thread inherits the cores of the thread that starts it.
+    // Do this before the shards are pinned, because a new thread inherits its creator's CPU
+    // affinity.
     let usable_cores = cores::usable_at_once();
     let workers = usable_cores / 2;
     let passwords =
@@ -118,7 +119,7 @@ pub(super) fn spawn(
         .unzip();
     let (streams, replay) = found.unwrap_or_default();
     let streams = streams.into_iter().map(|one| (one.directory, one.restored));
-    // In a cluster, the catalog decides which of them run.
+    // In a cluster, the catalog decides which of the streams run.
     let (mut for_coordinator, streams) = if options.is_replicated() {
         (Some((streams.collect(), replay)), Vec::new())
     } else {
@@ -217,7 +218,7 @@ pub(super) fn spawn(
     })
 }
 
-/// The store of JetStream with its streams, before any thread works on it.
+/// The JetStream store and its recovered streams, before any thread works on them.
 pub(super) struct OpenStore {
     directory: StoreDirectory,
     streams: Vec<Recovered>,
@@ -226,7 +227,7 @@ pub(super) struct OpenStore {
 }
 
 impl OpenStore {
-    /// `None` without JetStream.
+    /// Opens and recovers the store. Returns `None` without JetStream.
     pub(super) fn open(options: &Options, logger: &Logger) -> Result<Option<OpenStore>, String> {
         let member = options
             .server_name

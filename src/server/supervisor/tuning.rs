@@ -1,9 +1,9 @@
-//! Lets tests reach with a few messages what only large streams do otherwise: many segments, index
-//! files and checkpoints. A release build does not look at the variable. *At the start.*
+//! Lets tests reach, with a few messages, states that otherwise need large streams: many segments,
+//! index files and checkpoints. A release build ignores the environment variable. *At the start.*
 
 use trunkline_jetstream::capacity::{Capacity, Tuning};
 
-/// The length at which segments are closed.
+/// The environment variable that sets the size at which segments are closed.
 const VARIABLE: &str = "TRUNKLINE_TEST_SEGMENT_BYTES";
 
 pub(super) fn apply(capacity: &Capacity) {

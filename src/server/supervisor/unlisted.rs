@@ -1,5 +1,5 @@
-//! Accounts whose directories a start could not list: their streams are offline, and a thread tries
-//! again. *Only after such a start.*
+//! Retries the accounts whose directories could not be listed at startup. Their streams stay
+//! offline until a background thread succeeds. *Only after such a start.*
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -22,13 +22,14 @@ use trunkline_shards::shard::{front_shard_of, place};
 
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
-/// Streams that a shard takes in in one turn.
+/// Number of streams that a shard adopts per turn.
 const STREAMS_A_TURN: usize = 8;
 
-/// Tries the directories of these accounts until all could be listed. `seed` is a secret.
+/// Spawns a thread that retries the directories of `accounts` until all are listed. `seed` is a
+/// secret.
 ///
 /// # Errors
-/// When the thread cannot be started.
+/// If the thread cannot be spawned.
 pub(super) fn list_later(
     mut accounts: Vec<String>,
     store: &Arc<StoreDirectory>,
@@ -53,7 +54,7 @@ pub(super) fn list_later(
     thread.map(drop)
 }
 
-/// Gives the streams of an account to the shards. `None` if its directory still cannot be used.
+/// Hands an account's streams to the shards. Returns `None` if its directory is still unusable.
 fn adopt(
     account: &str,
     store: &StoreDirectory,
@@ -68,7 +69,8 @@ fn adopt(
     let front = front_shard_of(account, bells.shards());
     let placed = place(found, bells.shards());
     let mut parts: Vec<_> = (0..).map(ShardId).zip(placed).collect();
-    // The catalog knows a stream before its host does, and requests are refused until all do.
+    // Start with the front shard, so that the catalog knows a stream before its host does. Requests
+    // are rejected until all shards know their streams.
     parts.swap(0, front.index());
     parts.push((front, vec![Inherited::end_of_listing(account)]));
     for (shard, mut streams) in parts {
@@ -76,7 +78,7 @@ fn adopt(
             let some = streams.drain(..streams.len().min(STREAMS_A_TURN)).collect();
             let (sender, taken) = mpsc::channel();
             bells.tell_patiently(shard, Directive::Inherit(some, sender));
-            // The shard drops the sender.
+            // The shard drops the sender when it is done.
             let _ = taken.recv();
         }
     }

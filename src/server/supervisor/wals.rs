@@ -1,4 +1,4 @@
-//! The write-ahead logs (WALs) with which the shards begin. *At the start.*
+//! The initial settings of the shards' write-ahead logs (WALs). *At the start.*
 
 use super::process;
 use trunkline_base::ids::ShardId;
@@ -8,7 +8,7 @@ use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::wal::page_cache_of;
 use trunkline_wal::{Inheritance, Replay, Settings};
 
-/// The arguments for the WAL of each shard. The first one inherits all members.
+/// Computes the arguments for each shard's WAL. The first WAL inherits all members.
 pub(super) fn of_shards(
     count: u8,
     memory: u64,

@@ -1,12 +1,12 @@
-//! Checks that every shard still runs, for a service manager that restarts a hanging broker.
+//! Checks that every shard is still running, so that a service manager can restart a hung broker.
 //!
-//! *Control path.* Twice within the time limit of the service manager, the main thread asks every
-//! shard for a sign of life. A shard answers between two steps of a turn. That is one directive and
-//! one report per shard, some microseconds in ten seconds.
+//! *Control path.* Twice per watchdog timeout, the main thread pings every shard, which responds
+//! between two steps of a turn. That costs one directive and one report per shard: a few
+//! microseconds every ten seconds.
 //!
-//! Invariant: the service manager gets a sign of life only after every shard has answered since the
-//! last one. If a shard hangs, the main thread asks no further, and the time limit passes. It also
-//! passes if the main thread hangs.
+//! Invariant: the service manager gets a keep-alive only after every shard has responded since the
+//! previous one. If a shard hangs, the main thread stops pinging, and the timeout expires. It also
+//! expires if the main thread hangs.
 
 use std::io;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -14,11 +14,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use trunkline_base::ids::{ShardId, ShardSet};
 
-/// The shards that were asked and have not answered yet.
+/// Tracks the shards that were pinged and have not responded yet.
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
     silent: ShardSet,
-    /// Says when to ask. `None` if the service manager does not watch the broker.
+    /// Triggers the pings. `None` if the service manager has no watchdog for the broker.
     _ticker: Option<Ticker>,
 }
 
@@ -30,7 +30,7 @@ impl Watchdog {
         }
     }
 
-    /// Whether all shards have answered the last question.
+    /// Whether all shards have responded to the last ping.
     pub(super) fn may_ask(&self) -> bool {
         self.silent.is_empty()
     }
@@ -39,7 +39,7 @@ impl Watchdog {
         self.silent.insert(shard);
     }
 
-    /// A shard has answered. Returns whether it was the last one.
+    /// Records a shard's response. Returns whether it was the last one outstanding.
     pub(super) fn heard(&mut self, shard: ShardId) -> bool {
         if !self.silent.contains(shard) {
             return false;
@@ -49,8 +49,8 @@ impl Watchdog {
     }
 }
 
-/// Calls a function at an interval, on a thread of its own, until it is dropped. No call follows
-/// the drop. The main thread itself only waits for messages.
+/// Calls a function periodically on its own thread, so that the main thread only has to wait for
+/// messages. No call happens after the ticker is dropped.
 #[derive(Debug)]
 pub(super) struct Ticker {
     end: Sender<()>,
@@ -59,15 +59,17 @@ pub(super) struct Ticker {
 
 impl Drop for Ticker {
     fn drop(&mut self) {
-        // Both fail only if the thread has ended.
+        // Both fail only if the thread has already exited.
         let _ = self.end.send(());
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
 impl Ticker {
+    /// Calls `ring` every `every`, until it returns `false`.
+    ///
     /// # Errors
-    /// When the thread cannot be started.
+    /// If the thread cannot be spawned.
     pub(super) fn start(
         every: Duration,
         mut ring: impl FnMut() -> bool + Send + 'static,
@@ -122,7 +124,7 @@ mod tests {
             }
             assert!(!watchdog.may_ask());
         }
-        // It was only slow.
+        // The shard was merely slow.
         assert!(watchdog.heard(ShardId(2)));
     }
 
@@ -139,7 +141,7 @@ mod tests {
         let ticker = ticker.unwrap();
         assert!(ticked.recv().is_ok() && ticked.recv().is_ok());
         drop(ticker);
-        // This ends when the thread has ended.
+        // This loop ends once the thread has exited.
         while ticked.recv().is_ok() {}
     }
 }

@@ -1,11 +1,12 @@
-//! The threads that look at the files of `tls` blocks with `watch_files`, and read those that have
-//! changed. *Control path.* The main thread asks them once a second, and never waits for them.
+//! The threads that poll the files of `tls` blocks with `watch_files`, and read those that have
+//! changed. *Control path.* The main thread triggers them once per second, and never waits for
+//! them.
 //!
 //! Invariants
-//! - Each block has one thread with one look at a time. So files that hang hold up no other block,
-//!   and neither threads nor looks pile up.
-//! - A reload replaces all watchers, so files that were read before it never replace newer ones.
-//! - Without such a block nothing is ever due, so the main thread does not wake up.
+//! - Each block has one thread with at most one poll outstanding. Files that hang therefore hold up
+//!   no other block, and neither threads nor polls pile up.
+//! - A reload replaces all watchers, so files read before it never replace newer ones.
+//! - Without a watched block nothing is ever due, so the main thread does not wake up.
 
 use super::file_watch::WatchedBlock;
 use super::listening::TlsBlocks;
@@ -18,10 +19,10 @@ use trunkline_base::clock::Now;
 use trunkline_configuration::config::{Options, Tls};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// After so many rounds without an answer, the files count as stalled.
+/// After this many rounds without a response, the files are reported as stalled.
 const SILENT_ROUNDS_MAX: u32 = 5;
 
-/// Dropping them ends their threads, as soon as the files let them go.
+/// All watchers. Dropping them ends their threads, once any blocked file access returns.
 #[derive(Debug)]
 pub(super) struct Watchers {
     all: Vec<Watcher>,
@@ -31,28 +32,28 @@ pub(super) struct Watchers {
 #[derive(Debug)]
 struct Watcher {
     block: WatchedBlock,
-    /// It starts in the first round.
+    /// Started in the first round.
     thread: Option<WatcherThread>,
-    /// Rounds since the last answer.
+    /// Rounds since the thread last responded.
     silent_rounds: u32,
 }
 
 #[derive(Debug)]
 struct WatcherThread {
     looks: Sender<()>,
-    /// One for each look.
+    /// One response per poll.
     answers: Receiver<Option<Reading>>,
 }
 
 /// The outcome of reading the changed files of a block.
 #[derive(Debug)]
 pub(super) struct Reading {
-    /// Has only what is made from this block.
+    /// Contains only what is built from this block.
     pub(super) outcome: Result<Box<TlsBlocks>, String>,
     pub(super) warnings: Vec<String>,
 }
 
-/// An event of a watched `tls` block: its files were read, have stalled, or answer again.
+/// An event of a watched `tls` block: its files were read, have stalled, or have recovered.
 pub(super) enum FileEvent {
     Read(Reading),
     Stalled,
@@ -73,13 +74,13 @@ impl Watchers {
         }
     }
 
-    /// When [`Watchers::run_round`] is due.
+    /// When [`Watchers::run_round`] is next due.
     pub(super) fn deadline(&self) -> Option<Now> {
         (!self.all.is_empty()).then_some(self.next_round)
     }
 
-    /// Takes the answers that have come, and asks for the next looks. Each event comes with the
-    /// names of its block's files.
+    /// Collects the responses that have arrived, and requests the next polls. Each event is paired
+    /// with the names of its block's files.
     pub(super) fn run_round(
         &mut self,
         now: Now,
@@ -104,7 +105,7 @@ impl Watcher {
         let Some(thread) = &self.thread else {
             match WatcherThread::start(self.block.clone(), Arc::clone(options)) {
                 Ok(thread) => (self.thread, self.silent_rounds) = (Some(thread), 0),
-                // Each round tries again. Only the first failure is reported.
+                // Each round retries, but only the first failure is reported.
                 Err(error) if self.silent_rounds == 0 => {
                     self.silent_rounds = 1;
                     events.push(FileEvent::NoThread(error));
@@ -131,7 +132,7 @@ impl Watcher {
 }
 
 impl WatcherThread {
-    /// The thread makes its first look at once.
+    /// Spawns the thread, which does its first poll immediately.
     fn start(mut block: WatchedBlock, options: Arc<Options>) -> io::Result<WatcherThread> {
         let (looks, asked) = channel();
         let (answer, answers) = channel();
@@ -143,8 +144,8 @@ impl WatcherThread {
     }
 }
 
-/// `None` if the files have not changed, or have changed again while they were read: then they may
-/// be a mixture of old and new ones.
+/// Reads a block's files if they have changed. Returns `None` if they have not, or if they changed
+/// again during the read, which may have mixed old and new files.
 fn read_changed(block: &mut WatchedBlock, options: &Options) -> Option<Reading> {
     if !block.look() {
         return None;

@@ -1,12 +1,12 @@
-//! The times at which the server publishes its statistics: often at first, then every ten seconds
-//! (nats-server `heartbeatStatsz`, `limitStatsz`).
+//! The schedule on which the server publishes its statistics: often at first, then every ten
+//! seconds (nats-server `heartbeatStatsz`, `limitStatsz`).
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
 const FIRST: Duration = Duration::from_millis(250);
 const LAST: Duration = Duration::from_secs(10);
-/// The least time between two of them, apart from those that a request causes.
+/// Minimum interval between two publications, except those triggered by a request.
 const APART_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl Cadence {
         self.next_at
     }
 
-    /// Whether they have to be published now.
+    /// Whether the statistics must be published now. Advances the schedule.
     pub(super) fn take_due(&mut self, now: Now) -> bool {
         if now < self.next_at {
             return false;
@@ -48,7 +48,7 @@ impl Cadence {
         true
     }
 
-    /// A request has caused their publication.
+    /// Records a publication that a request triggered.
     pub(super) fn published(&mut self, now: Now) {
         self.published_at = Some(now);
     }
@@ -68,7 +68,7 @@ mod tests {
                 published.push(now.since(Now::ZERO).as_millis());
             }
         }
-        // These are the times of nats-server.
+        // These times match nats-server's.
         assert_eq!(
             published,
             [250, 1_250, 3_250, 7_250, 15_250, 25_250, 35_250, 45_250]

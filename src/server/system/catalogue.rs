@@ -1,6 +1,6 @@
 //! The services of the system account: their subjects, and the options of their requests.
 //!
-//! Names are nats-server's (`events.go`). A request to any other subject has no responders.
+//! The names are nats-server's (`events.go`). A request to any other subject gets "no responders".
 
 use super::claims::TokenService;
 use super::cluster::{COUNTS_INBOX, INBOX};
@@ -11,49 +11,50 @@ use trunkline_jetstream::admission::Request;
 use trunkline_monitor::Page;
 use trunkline_protocols::events::{MEASUREMENTS, server_hash};
 
-/// A service.
+/// A service of the system account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Service {
     /// The identity of the server.
     Id,
     Statistics,
     Page(Page),
-    /// A part of a list of the console. Only Trunkline has it.
+    /// This server's part of a list in the console. Trunkline only.
     Console,
     Profile,
     Reload,
     Kick,
     Warn,
-    /// Moves a client to another shard. Only Trunkline has it.
+    /// Moves a client to another shard. Trunkline only.
     Move,
-    /// Why a client may publish or subscribe, or may not. Only Trunkline has it.
+    /// Explains why a client may or may not publish or subscribe. Trunkline only.
     Explain,
     OfAccount(OfAccount),
     /// The statistics of all accounts.
     AllAccounts,
     /// The number of an account's subscriptions on a subject.
     SubscriptionCount,
-    /// The same as plain text.
+    /// The same count, with a plain-text request.
     Subscribers,
     UserInfo,
-    /// Waits until the other servers have the subscriptions of this one. Only Trunkline has it.
+    /// Waits until the other servers have this server's subscriptions. Trunkline only.
     Flush,
-    /// Silences a trouble. Only Trunkline has it.
+    /// Silences an alert. Trunkline only.
     Silence,
-    /// The history of an account's streams. Only Trunkline has it.
+    /// The history of an account's streams. Trunkline only.
     History,
-    /// The JetStream API, which says that the system account has no JetStream.
+    /// The JetStream API, which responds that the system account has no JetStream.
     NoJetstream,
-    /// About the tokens of accounts, in operator mode.
+    /// Manages account tokens, in operator mode.
     Tokens(TokenService),
-    /// No request, but a message of another server.
+    /// An event from another server, rather than a request.
     Peer(PeerEvent),
-    /// The token of an account that another server has.
+    /// An account token that another server offers.
     OfferedToken,
 }
 
 impl Service {
-    /// The row of the admission table for a message to `subject`. `None` if it is no request.
+    /// The admission table's row for a message to `subject`, or `None` if the message is not a
+    /// request.
     pub(super) fn row(self, subject: &str) -> Option<Request> {
         use TokenService::{Delete, List, Lookup, Pack, Update, UpdateOf};
         Some(match self {
@@ -73,7 +74,7 @@ impl Service {
             Service::Silence => Request::Silence,
             Service::History => Request::History,
             Service::NoJetstream if purge::account_in(subject).is_some() => Request::PurgeAccount,
-            // It only reports that the system account has no streams.
+            // This only reports that the system account has no streams.
             Service::NoJetstream => Request::ServerReport,
             Service::Tokens(Update | UpdateOf | Delete) => Request::ChangeClaims,
             Service::Tokens(List | Lookup | Pack) => Request::ReadClaims,
@@ -82,21 +83,21 @@ impl Service {
     }
 }
 
-/// What another server says.
+/// An event from another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerEvent {
-    /// Its statistics, or the number of an account's clients.
+    /// The server's statistics, or an account's client count.
     Update,
-    /// It is about to stop.
+    /// The server is about to stop.
     Departure,
     TroubleNotes,
     SubscriptionCount,
-    /// Its part of a service's latency. The subscription only asks for these messages: the link
-    /// that brings one gives it to `services`.
+    /// The server's part of a service latency measurement. The subscription only registers
+    /// interest: the link that receives such a message passes it to `services`.
     Measurement,
 }
 
-/// A service about the account in the subject.
+/// A service that concerns the account named in the subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OfAccount {
     /// A monitoring page, with the account as its argument.
@@ -107,7 +108,7 @@ pub(super) enum OfAccount {
     Connections,
 }
 
-/// All services with their subjects, in the order of their subscriptions.
+/// All services with their subjects, in subscription order.
 pub(super) fn all(server_id: &str, with_api: bool) -> Vec<(String, Service)> {
     let mut all = vec![("$SYS.REQ.SERVER.PING".to_owned(), Service::Statistics)];
     for (name, service) in OF_SERVER {
@@ -130,7 +131,8 @@ pub(super) fn all(server_id: &str, with_api: bool) -> Vec<(String, Service)> {
     all
 }
 
-/// What a server with this id and this name hears of the other servers.
+/// The subscriptions through which the server with this id and name receives events from other
+/// servers.
 pub(super) fn of_cluster(id: &str, name: &str) -> impl Iterator<Item = (String, Service)> {
     let hash = server_hash(name);
     let all = [
@@ -150,8 +152,8 @@ pub(super) fn of_cluster(id: &str, name: &str) -> impl Iterator<Item = (String, 
         .map(|(subject, event)| (subject, Service::Peer(event)))
 }
 
-/// Whether other servers take a message to this subject for an event of a server. A reply that is
-/// sent there could announce a shutdown, for example.
+/// Whether other servers would treat a message on this subject as a server event. A reply sent
+/// there could forge a shutdown, for example.
 pub(super) fn is_peer_event(subject: &str) -> bool {
     subject.starts_with("$SYS.SERVER.")
         || subject.starts_with("$SYS.ACCOUNT.")
@@ -176,7 +178,7 @@ const OF_SERVER: &[(&str, Service)] = &[
     ("RAFTZ", Service::Page(Page::Raftz)),
 ];
 
-/// Commands, which go to one server only.
+/// Commands, which are addressed to a single server.
 const COMMANDS: &[(&str, Service)] = &[
     ("RELOAD", Service::Reload),
     ("KICK", Service::Kick),

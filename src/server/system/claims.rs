@@ -1,7 +1,7 @@
-//! The services for the tokens of accounts, as `nsc push`, `pull` and account servers use them.
+//! The services for account tokens, as used by `nsc push`, `nsc pull` and account servers.
 //!
-//! Subjects, messages and errors are nats-server's (`accounts.go`, `events.go`). Unlike
-//! nats-server, no service stores a token that no trusted operator has signed.
+//! Subjects, messages and errors are nats-server's (`accounts.go`, `events.go`). Unlike in
+//! nats-server, a token is stored only if a trusted operator has signed it.
 
 use super::cluster::CLOSED_AT_ONCE;
 use super::envelope::{SystemRefusal, json, object};
@@ -15,12 +15,12 @@ use tokio::sync::oneshot;
 use trunkline_configuration::model::{Auth, Resolver, TokenDirectory};
 use trunkline_net::conversation::ReceivedMessage;
 
-/// A service for tokens.
+/// A service for account tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TokenService {
     /// Replaces the token of an account.
     Update,
-    /// The same, with the account in the subject.
+    /// Like `Update`, with the account named in the subject.
     UpdateOf,
     Delete,
     /// The public nkeys of all accounts.
@@ -33,7 +33,8 @@ pub(super) enum TokenService {
 
 pub(super) const PACK: &str = "$SYS.REQ.CLAIMS.PACK";
 
-/// The services of all resolvers, those of directories, and those of full directories.
+/// The services of every resolver. `OF_DIRECTORY` and `OF_FULL` add those of directory resolvers
+/// and of full resolvers.
 const OF_ALL: &[(&str, TokenService)] = &[
     ("$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE", TokenService::UpdateOf),
     ("$SYS.ACCOUNT.*.CLAIMS.UPDATE", TokenService::UpdateOf),
@@ -48,7 +49,7 @@ const OF_FULL: &[(&str, TokenService)] = &[
     ("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP", TokenService::Lookup),
 ];
 
-/// The services for tokens that a server has.
+/// The token services that a server with this configuration offers.
 pub(super) fn services(auth: &Auth) -> impl Iterator<Item = &'static (&'static str, TokenService)> {
     let lists: &[&[_]] = match auth {
         Auth::Operators(trust) => match trust.resolver {
@@ -61,7 +62,7 @@ pub(super) fn services(auth: &Auth) -> impl Iterator<Item = &'static (&'static s
     lists.iter().copied().flatten()
 }
 
-/// A change of accounts that the supervisor makes.
+/// A request for the supervisor to change accounts.
 #[derive(Debug)]
 pub struct ClaimsRequest {
     pub change: ClaimsChange,
@@ -75,19 +76,19 @@ pub enum ClaimsChange {
         account: Option<String>,
         token: Vec<u8>,
     },
-    /// The token of `account` that another server has. It counts only if it is newer.
+    /// Another server's token for `account`. It is applied only if it is newer.
     Merge { account: String, token: String },
-    /// A token of an operator that lists accounts.
+    /// An operator's token that lists the accounts to delete.
     Delete { token: Vec<u8> },
 }
 
-/// What the requester learns.
+/// The result of a `ClaimsRequest`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClaimsAnswer {
     /// Empty if the answer is not about a single account.
     pub account: String,
     pub message: String,
-    /// Why the change was refused.
+    /// Why the change was rejected.
     pub error: Option<String>,
 }
 
@@ -109,7 +110,7 @@ impl fmt::Debug for AskClaims {
 }
 
 impl ClaimsAnswer {
-    /// The answer in the log.
+    /// Formats the result for the log.
     pub fn line(&self) -> String {
         let parts = [
             Some(&self.message),
@@ -120,7 +121,7 @@ impl ClaimsAnswer {
         parts.cloned().collect::<Vec<String>>().join(" - ")
     }
 
-    /// The name and the value of the field that answers the request.
+    /// The name and value of the response's `data` or `error` field.
     fn field(&self) -> (&'static str, Vec<u8>) {
         #[derive(Serialize)]
         struct Done<'a> {
@@ -159,7 +160,7 @@ impl ClaimsAnswer {
     }
 }
 
-/// Answers a request to a service for tokens. `None` if the server stops meanwhile.
+/// Responds to a request to a token service. Returns `None` if the server stops in the meantime.
 pub(super) async fn answer(
     handler: &RequestHandler,
     service: TokenService,
@@ -181,7 +182,7 @@ pub(super) async fn answer(
         TokenService::Pack => {
             let hash = message.body.clone();
             let before = in_directory(handler, move |directory| pack(directory, &hash)).await?;
-            // An empty message ends the answer.
+            // An empty message terminates the response.
             return Some(Publication {
                 before,
                 ..Publication::plain(&message.reply, Vec::new())
@@ -210,7 +211,7 @@ pub(super) async fn answer(
     Some(Publication::plain(&message.reply, body))
 }
 
-/// Has the supervisor change accounts. The answer comes when the change holds on all shards.
+/// Asks the supervisor to change accounts. Completes once the change is in effect on all shards.
 pub(super) async fn ask_supervisor(
     handler: &RequestHandler,
     change: ClaimsChange,
@@ -220,7 +221,7 @@ pub(super) async fn ask_supervisor(
     answer.await.ok()
 }
 
-/// The same for a requester. Returns the body of its answer.
+/// Applies a client's change, and returns the body of the response.
 async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option<Vec<u8>> {
     let answer = ask_supervisor(handler, change).await?;
     if answer.error.is_some() {
@@ -228,7 +229,8 @@ async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option
             .envelope
             .count_refusal(SystemRefusal::AccountUpdate, &answer.line());
     }
-    // A lower limit of connections holds before the answer, unless very many have to go.
+    // Enforce a lowered connection limit before responding, unless very many clients must be
+    // closed.
     let context = handler.context.current();
     if let Some((account, _)) = context.account_named(&answer.account) {
         handler.or_log(context.close_surplus(account, CLOSED_AT_ONCE).await);
@@ -237,7 +239,7 @@ async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option
     Some(object(&[("server", server), answer.field()]))
 }
 
-/// Reads the resolver's directory on another thread. An error is logged.
+/// Runs `read` on the resolver's directory, on a blocking thread. Errors are logged.
 pub(super) async fn in_directory<T: Send + 'static>(
     handler: &RequestHandler,
     read: impl FnOnce(&TokenDirectory) -> Result<T, String> + Send + 'static,
@@ -251,7 +253,8 @@ pub(super) async fn in_directory<T: Send + 'static>(
     )
 }
 
-/// A message for each account. None if the hash of the requester shows that it has the same tokens.
+/// Builds one message per account, or none if the requester's hash shows that it has the same
+/// tokens.
 fn pack(directory: &TokenDirectory, their_hash: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     if their_hash == hash_of(directory)? {
         return Ok(Vec::new());
@@ -260,7 +263,7 @@ fn pack(directory: &TokenDirectory, their_hash: &[u8]) -> Result<Vec<Vec<u8>>, S
     Ok(messages.collect())
 }
 
-/// Stands for all tokens of a directory, in any order.
+/// An order-independent hash of all tokens in a directory.
 pub(super) fn hash_of(directory: &TokenDirectory) -> Result<[u8; 32], String> {
     let mut hash = [0; 32];
     for (_, token) in tokens(directory)? {
@@ -270,7 +273,7 @@ pub(super) fn hash_of(directory: &TokenDirectory) -> Result<[u8; 32], String> {
     Ok(hash)
 }
 
-/// The accounts of a directory with their tokens, as far as these can be read.
+/// A directory's accounts with their tokens, skipping unreadable ones.
 fn tokens(directory: &TokenDirectory) -> Result<impl Iterator<Item = (String, String)>, String> {
     let keys = token_files::list(directory)?.into_iter();
     Ok(keys.filter_map(|key| {

@@ -1,8 +1,8 @@
-//! What the system services of all servers with one system account tell each other, over routes,
-//! gateways and leaf nodes. Subjects and JSON are nats-server's (`events.go`).
+//! The events exchanged between the system services of all servers that share a system account,
+//! over routes, gateways and leaf nodes. Subjects and JSON are nats-server's (`events.go`).
 //!
-//! Invariant: a message of another server only changes state. The work that follows is done once
-//! for many messages, so a flood of them causes no larger flood.
+//! Invariant: a message from another server only updates state. The resulting work is batched, so a
+//! flood of messages is not amplified.
 
 use super::catalogue::PeerEvent;
 use super::envelope::{EnvelopeWriter, json};
@@ -21,17 +21,17 @@ use trunkline_net::conversation::{Conversation, ReceivedMessage};
 use trunkline_protocols::events::LeafConnected;
 use trunkline_routing::account::{Account, Accounts};
 
-/// The least time between two greetings of new servers.
+/// Minimum interval between two greetings of new servers.
 const GREETINGS_APART: Duration = Duration::from_millis(250);
 const SWEEPS_APART: Duration = Duration::from_secs(30);
-/// Clients that are closed before other events are handled.
+/// Maximum number of clients closed before other events are handled.
 pub(super) const CLOSED_AT_ONCE: u32 = 256;
-/// Followed by its id, the subject on which a server wants the numbers of clients.
+/// Prefix of the subject on which a server receives client counts. The server's id follows.
 pub(super) const COUNTS_INBOX: &str = "$SYS._INBOX_.";
-/// Followed by the hash of its name, the beginning of the other reply subjects of a server.
+/// Prefix of a server's other reply subjects. The hash of its name follows.
 pub(super) const INBOX: &str = "$SYS._INBOX.";
 
-/// The other servers, and the work that they have caused.
+/// The state of the other servers, and the pending work that their messages have caused.
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
     peers: Peers,
@@ -39,23 +39,23 @@ pub(super) struct Cluster {
     has_newcomer: bool,
     greets_from: Now,
     sweeps_at: Now,
-    /// Accounts whose number of clients other servers want.
+    /// Accounts whose client count must be sent to the other servers.
     to_tell: BTreeSet<AccountId>,
-    /// Accounts whose number of clients this server wants.
+    /// Accounts whose client count must be requested from the other servers.
     to_ask: BTreeSet<AccountId>,
     /// Accounts with more clients or leaf nodes than their limits allow.
     crowded: BTreeSet<AccountId>,
 }
 
-/// The events that the other servers are to get now.
+/// The events that must now be sent to the other servers.
 #[derive(Debug)]
 pub(super) struct DueEvents {
-    /// A new server wants the statistics.
+    /// A new server needs the statistics.
     pub(super) has_newcomer: bool,
     pub(super) accounts: Vec<AccountId>,
 }
 
-/// What counts of an event with statistics, or with the number of an account's clients.
+/// The relevant fields of a statistics event, or of an account's client count event.
 #[derive(Deserialize)]
 struct Update {
     server: Identity,
@@ -75,7 +75,7 @@ struct Identity {
 }
 
 impl Cluster {
-    /// Takes in a message of another server. Ignores one that is not valid.
+    /// Handles a message from another server. Invalid messages are ignored.
     pub(super) fn hear(
         &mut self,
         event: PeerEvent,
@@ -98,8 +98,9 @@ impl Cluster {
         self.apply_counts(context);
     }
 
-    /// Takes a request for the number of an account's clients, if another server asks. The usual
-    /// event answers it: an answer of its own could arrive after a newer event.
+    /// Intercepts another server's request for an account's client count, and returns whether it
+    /// did. The regular event serves as the response, because a separate response could arrive
+    /// after a newer event.
     pub(super) fn takes_request(
         &mut self,
         message: &ReceivedMessage,
@@ -113,7 +114,7 @@ impl Cluster {
         is_taken
     }
 
-    /// The server has a new state, perhaps with other links or accounts.
+    /// Handles a new server state, which may have different links or accounts.
     pub(super) fn refresh(&mut self, before: &MonitorContext, context: &MonitorContext) {
         let old = &before.server_state().accounts;
         let state = context.server_state();
@@ -136,7 +137,7 @@ impl Cluster {
         self.apply_counts(context);
     }
 
-    /// Notes the accounts whose new tokens allow fewer clients than they have.
+    /// Records the accounts whose new tokens allow fewer clients than they have.
     fn find_crowded(&mut self, old: &Accounts, accounts: &Accounts) {
         let is_crowded = |id: &AccountId| accounts.get(*id).is_some_and(is_over_limit);
         if accounts.succeeds(old) {
@@ -149,8 +150,8 @@ impl Cluster {
         }
     }
 
-    /// Tells the other servers of a silence, or asks for their part of a count of subscribers.
-    /// Returns the answer that is to be published now, if there is one.
+    /// Broadcasts a silence to the other servers, or requests their share of a subscriber count.
+    /// Returns the response if it can be published now.
     pub(super) fn complete(
         &mut self,
         mut answer: Publication,
@@ -188,7 +189,7 @@ impl Cluster {
         None
     }
 
-    /// When [`Cluster::work`] has something to do.
+    /// When [`Cluster::work`] is next due.
     pub(super) fn next_at(&self) -> Now {
         let lists = [&self.to_tell, &self.to_ask, &self.crowded];
         if lists.iter().any(|list| !list.is_empty()) {
@@ -198,7 +199,7 @@ impl Cluster {
         self.sums.next_at().min(greets_at.unwrap_or(Now::NEVER))
     }
 
-    /// Does what is due, apart from the events that it returns.
+    /// Does the work that is due, and returns the events that the caller must publish.
     pub(super) async fn work(
         &mut self,
         handler: &RequestHandler,
@@ -210,7 +211,7 @@ impl Cluster {
         while let Some(sum) = self.sums.expired(now) {
             publish(Some(answer_of(sum)), conversation);
         }
-        // The statistics make this function run every ten seconds.
+        // No separate timer is needed: the statistics run this function every ten seconds.
         if now >= self.sweeps_at {
             self.sweeps_at = now.after(SWEEPS_APART);
             self.peers.sweep(now);
@@ -236,7 +237,8 @@ impl Cluster {
         }
         if let Some(account) = self.crowded.pop_first() {
             let closed = context.close_surplus(account, CLOSED_AT_ONCE).await;
-            // There may be more, or a client has moved to another shard meanwhile.
+            // Check again: there may be more, or a client may have moved to another shard in the
+            // meantime.
             if handler.or_log(closed).is_some_and(|closed| closed > 0) {
                 self.crowded.insert(account);
             }
@@ -274,7 +276,7 @@ impl Cluster {
         }
     }
 
-    /// Tells the accounts how many clients and leaf nodes they have on other servers.
+    /// Updates each account's count of clients and leaf nodes on other servers.
     fn apply_counts(&mut self, context: &MonitorContext) {
         context.set_distant_servers(self.peers.distant_count());
         for (id, counts) in self.peers.take_changed() {
@@ -293,12 +295,12 @@ fn is_over_limit(account: &Account) -> bool {
     account.surplus() > 0 || account.leaf_surplus() > 0
 }
 
-/// A name with white space cannot be part of a subject.
+/// Whether an account name can be used in a subject, which cannot contain white space.
 fn fits_subject(account: &str) -> bool {
     !account.is_empty() && !account.contains(char::is_whitespace)
 }
 
-/// Repeats the event about a leaf node for a server that has missed it.
+/// Repeats the leaf node connect event, for a server that has missed it.
 fn tell_of_leafs(account: &str, handler: &RequestHandler, conversation: &mut Conversation) {
     if fits_subject(account) {
         let time = EnvelopeWriter::time(&handler.context);

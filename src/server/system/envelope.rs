@@ -1,4 +1,4 @@
-//! The envelope of answers: the server that answers, and the data or an error (nats-server
+//! The response envelope: the responding server, and the data or an error (nats-server
 //! `ServerAPIResponse`).
 
 use serde::Serialize;
@@ -11,7 +11,7 @@ use trunkline_monitor::MonitorContext;
 use trunkline_protocols::events::{EventServer, rfc3339};
 use trunkline_runtime::doorbell::Doorbells;
 
-/// Writes envelopes. Each describes the current state of the server.
+/// Writes envelopes, each stamped with the server's current state.
 #[derive(Debug)]
 pub(super) struct EnvelopeWriter {
     sequence: Sequence,
@@ -22,19 +22,19 @@ pub(super) struct EnvelopeWriter {
 /// The content of an envelope.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Content {
-    /// JSON.
+    /// The response data, as JSON.
     Data(Vec<u8>),
     /// The command was executed.
     Done,
-    /// The command has failed.
+    /// The command failed.
     Failed(String),
-    /// There is no data, for this reason.
+    /// There is no data, for the given reason.
     NoData(String),
-    /// The request is wrong.
+    /// The request is invalid.
     BadRequest(String),
 }
 
-/// Why a request to the system account has no success.
+/// Why a request to the system account was unsuccessful.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SystemRefusal {
     Failed,
@@ -52,7 +52,7 @@ struct Fault<'a> {
 }
 
 impl EnvelopeWriter {
-    /// `names` generates the names of events.
+    /// `names` generates the ids of events.
     pub(super) fn new(sequence: Sequence, names: Secrets, bells: Doorbells) -> EnvelopeWriter {
         EnvelopeWriter {
             sequence,
@@ -61,7 +61,7 @@ impl EnvelopeWriter {
         }
     }
 
-    /// A new name for an event.
+    /// Generates an id for an event.
     pub(super) fn event_name(&self) -> String {
         self.names.borrow_mut().name()
     }
@@ -86,7 +86,7 @@ impl EnvelopeWriter {
         json(&self.stamp(context, &EnvelopeWriter::time(context)))
     }
 
-    /// Counts a request that is refused with the error `detail`.
+    /// Counts a request that was rejected with the error `detail`.
     pub(super) fn count_refusal(&self, refusal: SystemRefusal, detail: &str) {
         let (name, text) = match refusal {
             SystemRefusal::Failed => ("system_failed", "an order to $SYS has failed"),
@@ -98,14 +98,14 @@ impl EnvelopeWriter {
                 "an account JWT cannot be updated or deleted",
             ),
         };
-        // Tools ask all servers for something that only some have.
+        // This is expected, because tools ask all servers for something that only some have.
         let is_expected = refusal == SystemRefusal::NoData;
         let reason = Reason::new(Outcome::RefusedRequest, name).expected_if(is_expected);
         self.bells
             .count_failure(Failure::new(reason, text).with_detail(detail));
     }
 
-    /// A complete answer. An error counts as a failure.
+    /// Builds a complete response. An error is also counted as a failure.
     pub(super) fn answer(&self, context: &MonitorContext, content: &Content) -> Vec<u8> {
         let mut fields = vec![("server", self.server(context))];
         let fault = |refusal, code, description| {
@@ -130,7 +130,7 @@ impl EnvelopeWriter {
     }
 }
 
-/// An object whose values are JSON texts.
+/// Builds a JSON object from values that are already serialized.
 pub(super) fn object(fields: &[(&str, Vec<u8>)]) -> Vec<u8> {
     let mut whole = vec![b'{'];
     for (index, (name, value)) in fields.iter().enumerate() {
@@ -144,7 +144,7 @@ pub(super) fn object(fields: &[(&str, Vec<u8>)]) -> Vec<u8> {
     whole
 }
 
-/// Plain data as JSON.
+/// Serializes plain data as JSON.
 pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }

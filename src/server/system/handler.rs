@@ -1,6 +1,6 @@
-//! Makes the answers of all services.
+//! Builds the responses of all system services.
 //!
-//! Requests without an answer, and the contents of answers, are those of nats-server (`events.go`).
+//! The responses' contents, and which requests get none, match nats-server (`events.go`).
 
 use super::catalogue::{self, OfAccount, Service};
 use super::claims::{self, AskClaims};
@@ -33,7 +33,7 @@ use trunkline_shards::session::session_move::Mover;
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::WantedSubscriptions;
 
-/// Answers requests.
+/// Handles requests to the system services.
 #[derive(Clone, Debug)]
 pub(super) struct RequestHandler {
     pub(super) context: Rc<MonitorContext>,
@@ -47,13 +47,13 @@ pub(super) struct RequestHandler {
 #[derive(Debug)]
 pub(super) struct Publication {
     pub(super) subject: String,
-    /// Empty: none.
+    /// Empty if there is no reply subject.
     pub(super) reply: String,
-    /// Messages without headers that go before this one.
+    /// Bodies of messages without headers to publish before this one.
     pub(super) before: Vec<Vec<u8>>,
     pub(super) headers: Vec<u8>,
     pub(super) body: Vec<u8>,
-    /// For a count of subscribers, to which other servers may add theirs.
+    /// Set for a subscriber count, to which other servers may add their own.
     pub(super) query: Option<SubscriberQuery>,
     pub(super) for_peers: Option<TroubleNotes>,
 }
@@ -63,11 +63,11 @@ pub(super) struct Publication {
 pub(super) struct SubscriberQuery {
     pub(super) account: AccountId,
     pub(super) count: u64,
-    /// Of the request that asks other servers for the same.
+    /// The body of the request that asks other servers for their counts.
     pub(super) body: Vec<u8>,
 }
 
-/// The result of reading a request's body.
+/// The result of parsing a request's body.
 enum Reading {
     /// The request is for another server.
     Elsewhere,
@@ -77,7 +77,7 @@ enum Reading {
 
 const ACCOUNT_CONNECTIONS: &str = "io.nats.server.advisory.v1.account_connections";
 
-/// The event about how many clients an account has.
+/// The event that reports an account's client count.
 #[derive(Serialize)]
 struct AccountConnections<'a> {
     #[serde(flatten)]
@@ -118,7 +118,7 @@ impl RequestHandler {
         }
     }
 
-    /// The same handler with another context.
+    /// Returns a copy of this handler with another context.
     pub(super) fn with(&self, context: Rc<MonitorContext>) -> RequestHandler {
         RequestHandler {
             context,
@@ -126,8 +126,8 @@ impl RequestHandler {
         }
     }
 
-    /// Adds the services for other servers if a reload has brought the first remote. Returns their
-    /// subjects.
+    /// Adds the services for other servers if a reload has introduced the first remote. Returns
+    /// their subjects.
     pub(super) fn add_services(&mut self, before: &MonitorContext) -> Vec<String> {
         let may_link = |context: &MonitorContext| context.server_state().options.has_peers();
         if may_link(before) || !may_link(&self.context) {
@@ -149,7 +149,7 @@ impl RequestHandler {
         self.services.get(message.subscription).copied()
     }
 
-    /// Answers a request to a service, if there is an answer.
+    /// Handles a request to `service`, and returns the response if there is one.
     pub(super) async fn answer(
         &self,
         service: Service,
@@ -200,7 +200,7 @@ impl RequestHandler {
             Reading::Meant(options) => self.content(service, message, options).await?,
         };
         let is_plain = matches!(content, Content::Data(_) | Content::Done);
-        // A reload may have changed the description of the server.
+        // Use the current context, because a reload may have changed the server's description.
         let body = self.envelope.answer(&self.context.current(), &content);
         let encoding = is_plain.then(|| accepted(&message.headers)).flatten();
         let Some(encoding) = encoding else {
@@ -228,7 +228,7 @@ impl RequestHandler {
         }
     }
 
-    /// The content of an answer; `None` if nats-server does not answer.
+    /// The content of a response, or `None` where nats-server does not respond.
     async fn content(
         &self,
         service: Service,
@@ -270,7 +270,8 @@ impl RequestHandler {
                         Ok(data) => Content::Data(data),
                         Err(text) => Content::NoData(text),
                     },
-                    // This subject is also the one for all accounts.
+                    // This subject also matches the service for all accounts, which responds
+                    // instead.
                     OfAccount::Statistics if account == "PING" => return None,
                     OfAccount::Statistics => {
                         return self.account_statistics(&options, Some(account)).await;
@@ -325,7 +326,7 @@ impl RequestHandler {
         })
     }
 
-    /// The statistics of the server, for `subject`.
+    /// Builds the server's statistics, to be published on `subject`.
     pub(super) async fn statistics(&self, subject: &str, body: &[u8]) -> Option<Publication> {
         let body = match self.read(&catalogue::STATISTICS, body) {
             Reading::Elsewhere => return None,
@@ -385,7 +386,7 @@ impl RequestHandler {
             let key = if number("rid").is_ok() { "rid" } else { "cid" };
             return Content::BadRequest(format!("{key} and shard are required"));
         };
-        // A number that no shard can have is that of none.
+        // Map an out-of-range number to a shard that does not exist.
         let shard = ShardId(u8::try_from(shard).unwrap_or(u8::MAX));
         match self.context.move_connection(mover, shard).await {
             Ok(()) => Content::Done,
@@ -393,7 +394,7 @@ impl RequestHandler {
         }
     }
 
-    /// The number of an account's clients, if it has any.
+    /// Builds the event with an account's client count, if it has any clients.
     async fn connections(&self, message: &ReceivedMessage) -> Option<Vec<u8>> {
         const REQUEST: Form = Form {
             name: "accNumConnsReq",
@@ -419,7 +420,7 @@ impl RequestHandler {
         (stat.connections() > 0).then(|| self.account_event(stat))
     }
 
-    /// The event about how many clients an account has.
+    /// Builds the event that reports an account's client count.
     pub(super) fn account_event(&self, stat: &AccountStat<'_>) -> Vec<u8> {
         let time = EnvelopeWriter::time(&self.context);
         json(&AccountConnections {
@@ -512,8 +513,8 @@ impl RequestHandler {
         })
     }
 
-    /// The number of an account's subscriptions that match `subject`. If that is a pattern, the
-    /// number of subscriptions within it.
+    /// Counts an account's subscriptions that match `subject`. If that has wildcards, counts the
+    /// subscriptions that it covers.
     async fn count(
         &self,
         account: AccountId,
@@ -552,8 +553,8 @@ impl RequestHandler {
         }
     }
 
-    /// Whether a client of another server asks. That server answers what is about its clients. But
-    /// a subscriber to `$SYS.>` lets the request come here, too.
+    /// Whether the requester is a client of another server. That server answers questions about its
+    /// own clients, but a subscription to `$SYS.>` draws the request here too.
     pub(super) fn is_from_elsewhere(&self, message: &ReceivedMessage) -> bool {
         let this_server = &self.context.server_state().info.server_name;
         requester(&message.headers).is_ok_and(|one| one.id != 0 && one.server != *this_server)
@@ -597,7 +598,7 @@ impl RequestHandler {
         outcome.map_err(|why| self.log_error(&why)).ok()
     }
 
-    /// Refuses a request that nats-server leaves without an answer too.
+    /// Logs and counts an invalid request without responding, as nats-server does.
     fn refuse_in_log(&self, text: &str) {
         self.envelope.count_refusal(SystemRefusal::BadRequest, text);
         self.log_error(text);
@@ -611,7 +612,7 @@ impl RequestHandler {
 
 fn services(context: &MonitorContext) -> Vec<(String, Service)> {
     let state = context.server_state();
-    // In a cluster, the coordinator answers the system account's requests about JetStream.
+    // In a cluster, the coordinator answers the system account's JetStream requests.
     let is_alone = state.options.jetstream.is_some() && !state.options.is_replicated();
     let mut all = catalogue::all(&state.info.server_id, is_alone);
     let of_tokens = claims::services(&state.options.auth);
@@ -634,7 +635,7 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
     all
 }
 
-/// The options that a request to a service may have.
+/// The options that a request to `service` accepts.
 fn form_of(service: Service) -> Form {
     match service {
         Service::Page(page) | Service::OfAccount(OfAccount::Page(page)) => catalogue::form(page),
@@ -651,7 +652,7 @@ fn form_of(service: Service) -> Form {
     }
 }
 
-/// The answer of a server without profiles.
+/// The response to a profile request. Trunkline has no profiles.
 fn profile(name: &str) -> Content {
     #[derive(Serialize)]
     struct Profile {
@@ -668,7 +669,7 @@ fn profile(name: &str) -> Content {
     }))
 }
 
-/// The account in a subject.
+/// Extracts the account from a request's subject.
 pub(super) fn account_in(subject: &str) -> Option<&str> {
     let tokens: Vec<&str> = subject.split('.').collect();
     match tokens[..] {
@@ -677,25 +678,25 @@ pub(super) fn account_in(subject: &str) -> Option<&str> {
     }
 }
 
-/// The client in a request's body.
+/// Parses the client id from a request's body.
 fn client_in(body: &[u8]) -> Result<ClientNumber, String> {
     const REQUEST: Form = Form {
         name: "KickClientReq",
         fields: &[("cid", OptionType::Unsigned, "cid")],
     };
     if body.is_empty() {
-        // The error for an empty text.
+        // Produce the parse error for an empty body.
         return json_errors::parse(body).map(|_| NO_CLIENT);
     }
     let options = REQUEST.read(body)?;
     Ok(options.text("cid").parse().map_or(NO_CLIENT, ClientNumber))
 }
 
-/// The requester, from the header that the broker adds to requests through an import. Requests from
-/// the system account itself do not have it.
+/// Identifies the requester from the header that the broker adds to requests that pass through an
+/// import. Requests from the system account itself do not have it.
 ///
 /// # Errors
-/// When there are other headers only.
+/// If the request has headers, but not a valid one of that name.
 pub(super) fn requester(block: &[u8]) -> Result<ClientInfo, ()> {
     if block.is_empty() {
         return Ok(ClientInfo::default());

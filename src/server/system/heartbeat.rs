@@ -1,5 +1,5 @@
-//! The times at which the number of an account's clients is published again: 30 seconds after the
-//! last time, while it has clients (nats-server `sendAccConnsUpdate`).
+//! The schedule for republishing an account's client count: 30 seconds after the last event, while
+//! the account has clients (nats-server `sendAccConnsUpdate`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Heartbeat {
-    /// Accounts whose last event was at another time than `all_published_at`.
+    /// The accounts whose last event was not at `all_published_at`.
     published_at: BTreeMap<AccountId, Now>,
     all_published_at: Now,
 }
@@ -30,14 +30,14 @@ impl Heartbeat {
         earliest.after(INTERVAL)
     }
 
-    /// The events of these accounts are published now.
+    /// Records that the events of `accounts` were published at `now`.
     pub(super) fn published(&mut self, now: Now, accounts: &[AccountId]) {
         for account in accounts {
             self.published_at.insert(*account, now);
         }
     }
 
-    /// The accounts whose events are due, of those with clients. `$G` has no such events.
+    /// Returns those of the accounts `in_use` whose events are due. `$G` has no such events.
     pub(super) fn due(&mut self, now: Now, in_use: Vec<AccountId>) -> Vec<AccountId> {
         let is_over = |published_at: Now| now.since(published_at) >= INTERVAL;
         let all_published_at = self.all_published_at;
@@ -50,7 +50,8 @@ impl Heartbeat {
             *account != AccountId::GLOBAL && is_over(published_at)
         };
         let due: Vec<AccountId> = in_use.into_iter().filter(is_due).collect();
-        // Accounts without clients are forgotten. The others are published now.
+        // Drop the due entries: accounts without clients are forgotten, and the others are
+        // published now.
         self.published_at
             .retain(|_, published_at| !is_over(*published_at));
         due

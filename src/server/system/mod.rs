@@ -1,36 +1,36 @@
-//! The services and events of the server in its system account: `$SYS`. *Control path.*
+//! The server's services and events in its system account, `$SYS`. *Control path.*
 //!
-//! The service is a client of the system account inside this process. A pair of sockets connects it
-//! to shard 0, which treats it like other clients (`session::internal_client`). It runs on the
-//! monitor's thread. So subscriptions, imports, queue groups and order work as for all clients, and
-//! the message path has no special case.
+//! The services are an in-process client of the system account that runs on the monitor's thread. A
+//! socket pair connects it to shard 0, which treats it like any other client
+//! (`session::internal_client`). Subscriptions, imports, queue groups and ordering therefore work
+//! as usual, and the message path has no special case.
 //!
-//! Events about a single client (connect, disconnect, refused login) do not come from here but from
-//! the shard of the client (`session::connected_user::events`).
+//! Events about a single client (connect, disconnect, rejected login) come from that client's shard
+//! instead (`session::connected_user::events`).
 //!
 //! Invariants
 //! - Requests are answered with the data of the monitor's pages. They wait in bounded queues
-//!   (`waiting`). The system account has a queue of its own, so other accounts cannot delay an
-//!   operator. A request that finds its queue full is answered with status 503.
-//! - Periodic events are made only if they have subscribers.
+//!   (`waiting`). The system account has its own queue, so other accounts cannot delay an operator.
+//!   A request that finds its queue full gets status 503.
+//! - Periodic events are built only if they have subscribers.
 //! - When the server stops, its last events are sent before any client is closed.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
 //! | `catalogue` | the subjects of all services, and the options of their requests |
-//! | `handler` | the answers |
-//! | `claims`, `token_sync` | the services for the tokens of accounts, and their exchange |
-//! | `envelope` | the envelope of all answers |
+//! | `handler` | builds the responses |
+//! | `claims`, `token_sync` | the services for account tokens, and their synchronization |
+//! | `envelope` | the envelope of all responses |
 //! | `options` | parses the options in a request's body |
-//! | `waiting` | requests that wait for their answer |
-//! | `user` | the answer about a user's own permissions |
-//! | `silences`, `trouble_notes` | silenced troubles; their exchange, and that of planned stops |
+//! | `waiting` | the queues of pending requests |
+//! | `user` | the response about a user's own permissions |
+//! | `silences`, `trouble_notes` | silenced alerts; their exchange, and that of planned stops |
 //! | `history` | serves the history of streams, and exchanges it with other servers |
 //! | `purge` | deletes all streams of an account |
 //! | `storage` | the advisory about a full disk |
-//! | `reload` | asks the supervisor for a reload |
+//! | `reload` | requests a reload from the supervisor |
 //! | `cluster`, `peers`, `sums` | the exchange with other servers, and its state |
-//! | `cadence`, `heartbeat` | the times of periodic events |
+//! | `cadence`, `heartbeat` | the schedules of periodic events |
 
 mod cadence;
 mod catalogue;
@@ -81,57 +81,58 @@ use trunkline_runtime::account_changes::{AccountChanges, Counted};
 use trunkline_runtime::doorbell::Doorbells;
 use waiting::{Request, RequestQueues};
 
-/// How long the supervisor waits for the services to start. The machine may be busy, and their
-/// thread has a low priority.
+/// How long the supervisor waits for the services to start. Generous, because the machine may be
+/// busy and their thread has a low priority.
 const START_WITHIN: Duration = Duration::from_secs(30);
-/// How long the supervisor waits until an event is sent.
+/// How long the supervisor waits for an event to be sent.
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
-/// How long a stop waits for the history file.
+/// How long shutdown waits for the history file to be saved.
 const HISTORY_SAVED_WITHIN: Duration = Duration::from_millis(500);
 /// How long a flush waits for the other servers.
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
-/// How long to wait before connecting again.
+/// Delay before reconnecting.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Bytes of answers that the shard has not read yet. Above this, no further answers are made.
+/// Limit on response bytes that the shard has not read yet. Above it, no further responses are
+/// built.
 const UNWRITTEN_MAX: usize = 8 << 20;
-/// The same for refusals. Above this, refusals are omitted, so that answers do not wait behind
-/// them.
+/// The same limit for rejections. Above it, rejections are dropped, so that responses do not queue
+/// up behind them.
 const UNWRITTEN_REFUSALS_MAX: usize = 256 << 10;
-/// Events that are handled before the monitor's pages get the thread again. During a flood of
-/// requests, the next event is always ready.
+/// Number of events handled before yielding to the monitor's pages. During a flood of requests, the
+/// next event is always ready.
 const EVENTS_AT_ONCE: u32 = 32;
-/// How often refused requests are logged.
+/// Interval at which rejected requests are logged.
 const REFUSALS_LOGGED_EVERY: Duration = Duration::from_secs(10);
-/// The headers of a refusal.
+/// The headers of a rejection.
 const UNAVAILABLE: &[u8] = b"NATS/1.0 503\r\n\r\n";
-/// Accounts whose events are made together.
+/// Number of accounts whose events are built in one batch.
 const ACCOUNTS_AT_ONCE: usize = 256;
 
 /// The parts of the server that the services use.
 #[derive(Debug)]
 pub struct Dependencies {
     pub bells: Doorbells,
-    /// Numbers the events.
+    /// The sequence counter for events.
     pub events: Sequence,
-    /// For the names of its events.
+    /// Generates the ids of events.
     pub secrets: Secrets,
     pub account_changes: AccountChanges,
     pub reload: AskReload,
     pub claims: AskClaims,
 }
 
-/// The supervisor's end of the services.
+/// The supervisor's handle to the services.
 #[derive(Debug)]
 pub struct SystemServices {
     announcements: mpsc::UnboundedSender<Announcement>,
     ready: Receiver<()>,
 }
 
-/// The ways in which the server ends, for its last events.
+/// The ways in which the server stops, which determine its last events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Departure {
     LameDuck,
-    /// The server begins to stop on purpose, and tells only the servers of its cluster.
+    /// A deliberate stop has started. Only the servers of the cluster are notified.
     Planned,
     Shutdown,
 }
@@ -142,7 +143,7 @@ struct Announcement {
     done: SyncSender<()>,
 }
 
-/// Makes the services. They start on the monitor's thread.
+/// Creates the services. The returned task runs them on the monitor's thread.
 pub fn services(dependencies: Dependencies) -> (SystemServices, CompanionTask) {
     let (announcements, receiver) = mpsc::unbounded_channel();
     let (started, ready) = sync_channel(1);
@@ -160,12 +161,12 @@ pub fn services(dependencies: Dependencies) -> (SystemServices, CompanionTask) {
 }
 
 impl SystemServices {
-    /// Waits until the services answer requests. Returns whether they do.
+    /// Waits until the services are ready. Returns `false` on a timeout.
     pub fn wait_until_ready(&self) -> bool {
         self.ready.recv_timeout(START_WITHIN).is_ok()
     }
 
-    /// Publishes an event about the coming end. Returns once it is published and flushed.
+    /// Publishes an event about the impending stop. Returns once it is published and flushed.
     pub fn announce(&self, departure: Departure) {
         let (done, told) = sync_channel(1);
         let announcement = Announcement { departure, done };
@@ -175,7 +176,7 @@ impl SystemServices {
     }
 }
 
-/// The services, on the monitor's thread.
+/// The state of the services, on the monitor's thread.
 #[derive(Debug)]
 struct SystemService {
     handler: Rc<RequestHandler>,
@@ -186,31 +187,32 @@ struct SystemService {
     cluster: Cluster,
     token_sync: TokenSync,
     waiting: RequestQueues,
-    /// Requests for the next flush.
+    /// Requests that wait for the next flush.
     flushes: RequestQueues,
-    /// For each kind of requester: whether an answer is being made.
+    /// Whether a response is being built, indexed by `Asker`.
     is_busy: [bool; 4],
     answers: mpsc::UnboundedReceiver<Answer>,
     answered: mpsc::UnboundedSender<Answer>,
-    /// Events that may go before the next changes of accounts.
+    /// Number of other events that take priority over the next account changes.
     events_before_changes: u32,
     next_digest_at: Now,
     refusals: u64,
     refusals_logged_at: Now,
 }
 
-/// The kinds of requesters. The requests of each are answered one after another.
+/// The classes of requesters. The requests of each class are answered one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Asker {
     Operator,
     Account,
-    /// Of any account. One flush serves all that have come since the last one began.
+    /// A flush request from any account. One flush serves all requests that arrived since the last
+    /// one started.
     Flush,
-    /// The server itself, which compares its tokens with those of the others.
+    /// The server itself, which synchronizes its tokens with other servers.
     TokenSync,
 }
 
-/// A finished answer, and the kind of its requester.
+/// A finished response, and the class of its requester.
 type Answer = (Asker, Option<Publication>);
 
 enum Event {
@@ -272,7 +274,8 @@ impl SystemService {
             match self.serve(&mut announcements, &started).await {
                 Ok(()) => return,
                 Err(error) => {
-                    // At a stop, the shard may close the connection a moment before the end.
+                    // During shutdown, the shard may close the connection just before the services
+                    // are dropped.
                     sleep(RETRY_AFTER).await;
                     if announcements.is_closed() {
                         return;
@@ -288,19 +291,19 @@ impl SystemService {
     /// Serves on one connection.
     ///
     /// # Errors
-    /// When the connection is lost.
+    /// If the connection is lost.
     async fn serve(
         &mut self,
         announcements: &mut mpsc::UnboundedReceiver<Announcement>,
         started: &SyncSender<()>,
     ) -> io::Result<()> {
         let mut conversation = self.connect().await?;
-        // The supervisor waits for this at the start only.
+        // The supervisor waits for this only at startup.
         let _ = started.try_send(());
         let mut events = 0_u32;
         loop {
             let event = self.next_event(announcements, &mut conversation).await;
-            // The answer to a reload request goes before the events that the reload causes.
+            // The response to a reload request must precede the events that the reload causes.
             if !self.is_busy[Asker::Operator as usize] {
                 self.refresh(&mut conversation).await?;
             }
@@ -311,8 +314,8 @@ impl SystemService {
                 }
                 Event::Due => self.publish_due_events(&mut conversation).await?,
                 Event::AccountsChanged => {
-                    // In a cluster every login is an event. A storm of them must not keep the
-                    // service from its requests.
+                    // In a cluster, every login causes an event. A login storm must not starve the
+                    // requests.
                     let options = &self.handler.context.server_state().options;
                     if options.has_peers() {
                         self.events_before_changes = EVENTS_AT_ONCE;
@@ -366,14 +369,14 @@ impl SystemService {
         let answered = async {
             match self.answers.recv().await {
                 Some(answer) => Event::Answered(answer),
-                // This does not happen: `self` holds a sender.
+                // Unreachable, because `self` holds a sender.
                 None => std::future::pending().await,
             }
         };
         let outdated = async {
             let context = &self.handler.context;
             let options = &context.server_state().options;
-            // New links and new tokens bring work of their own.
+            // Only links and tokens require a prompt reaction to a new state.
             let is_followed = options.has_peers() || options.trust().is_some();
             if self.is_busy[Asker::Operator as usize] || !is_followed {
                 std::future::pending::<()>().await;
@@ -405,8 +408,8 @@ impl SystemService {
         }
     }
 
-    /// Takes over the newest state of the server. If its labels have changed, the statistics are
-    /// published, which contain them.
+    /// Adopts the server's latest state. If its labels have changed, publishes the statistics,
+    /// which contain them.
     async fn refresh(&mut self, conversation: &mut Conversation) -> io::Result<()> {
         let newest = self.handler.context.current();
         if Rc::ptr_eq(&newest, &self.handler.context) {
@@ -438,8 +441,8 @@ impl SystemService {
         Ok(conversation)
     }
 
-    /// Waits until the shard has handled everything that was sent. Requests that arrive meanwhile
-    /// are queued.
+    /// Waits until the shard has handled everything sent so far. Requests that arrive in the
+    /// meantime are queued.
     async fn wait_for_pong(&mut self, conversation: &mut Conversation) -> io::Result<()> {
         conversation.ping().await?;
         loop {
@@ -452,7 +455,7 @@ impl SystemService {
         }
     }
 
-    /// Queues a request, or refuses it.
+    /// Queues a request, or rejects it.
     fn admit(&mut self, message: ReceivedMessage, conversation: &mut Conversation) {
         let Some(service) = self.handler.service(&message) else {
             return;
@@ -512,7 +515,8 @@ impl SystemService {
         self.handler.log_error(&text);
     }
 
-    /// Starts the next answers, unless the shard has not read enough of the earlier ones.
+    /// Starts building the next responses, unless too many earlier ones are still unread by the
+    /// shard.
     fn make_answers(&mut self, conversation: &Conversation) {
         if conversation.unwritten() >= UNWRITTEN_MAX {
             return;
@@ -532,7 +536,7 @@ impl SystemService {
         }
     }
 
-    /// Does the next step of the exchange of tokens, in a task of its own.
+    /// Spawns a task for the next step of token synchronization.
     fn sync_tokens(&mut self) {
         let is_busy = &mut self.is_busy[Asker::TokenSync as usize];
         if !*is_busy && let Some(step) = self.token_sync.next_step(&self.handler) {
@@ -544,7 +548,7 @@ impl SystemService {
         }
     }
 
-    /// Flushes the links for all requests that wait, in a task of its own.
+    /// Spawns a task that flushes the links on behalf of all pending flush requests.
     fn flush(&mut self) {
         let next = || {
             self.flushes
@@ -571,10 +575,10 @@ impl SystemService {
         });
     }
 
-    /// Makes an answer in a task of its own.
+    /// Spawns a task that builds a response.
     fn make_answer(&mut self, asker: Asker, (service, message): Request) {
         self.is_busy[asker as usize] = true;
-        // A request for statistics without a reply subject makes the server publish them to all
+        // A statistics request without a reply subject makes the server publish them to all
         // subscribers.
         let is_for_all = service == Service::Statistics && message.reply.is_empty();
         let to_all = is_for_all.then(|| self.statistics_subject());
@@ -588,7 +592,7 @@ impl SystemService {
                 Some(subject) => handler.statistics(&subject, &message.body).await,
                 None => handler.answer(service, &message).await,
             };
-            // A command without a reply subject is done, and has no answer.
+            // A command without a reply subject is executed, but gets no response.
             let publication = publication.filter(|answer| !answer.subject.is_empty());
             // The services may have stopped.
             let _ = answered.send((asker, publication));
@@ -600,7 +604,7 @@ impl SystemService {
         announcement: Announcement,
         conversation: &mut Conversation,
     ) -> io::Result<()> {
-        // A server also shuts down after a fatal error.
+        // A shutdown is not necessarily planned: it also follows a fatal error.
         if announcement.departure != Departure::Shutdown {
             trouble_notes::tell_of_stop(&self.handler.context, conversation);
         }
@@ -618,7 +622,7 @@ impl SystemService {
             conversation.publish(&subject, b"", &server).await?;
         }
         self.wait_for_pong(conversation).await?;
-        // The disk may be the reason for the stop.
+        // Use a timeout, because the disk may be the reason for the stop.
         let _ = timeout(HISTORY_SAVED_WITHIN, saving).await;
         let _ = announcement.done.send(());
         Ok(())
@@ -642,7 +646,7 @@ impl SystemService {
             trouble_notes::greet(&self.handler.context, conversation);
             self.token_sync.ask_soon();
         }
-        // The statistics make this function run at least every ten seconds.
+        // No separate timer is needed: the statistics run this function at least every ten seconds.
         if now >= self.next_digest_at
             && self
                 .handler
@@ -673,7 +677,7 @@ impl SystemService {
         Ok(())
     }
 
-    /// Publishes the statistics of the server, if they have subscribers.
+    /// Publishes the server's statistics, if they have subscribers.
     async fn publish_statistics(&self, conversation: &mut Conversation) -> io::Result<()> {
         let subject = self.statistics_subject();
         let wanted = self
@@ -688,7 +692,7 @@ impl SystemService {
         Ok(())
     }
 
-    /// Publishes the number of clients of these accounts, if the events have subscribers.
+    /// Publishes the client counts of `accounts`, if the events have subscribers.
     async fn publish_accounts(
         &mut self,
         accounts: &[AccountId],
@@ -701,8 +705,8 @@ impl SystemService {
         Ok(())
     }
 
-    /// Publishes one event for each change, with the number of clients after it. The other figures
-    /// are the current ones.
+    /// Publishes one event per change, with the client count after that change. The other
+    /// statistics are current.
     async fn publish_changes(
         &mut self,
         changes: &[Counted],
@@ -721,7 +725,7 @@ impl SystemService {
         Ok(())
     }
 
-    /// The statistics of those of these accounts whose events have subscribers.
+    /// Returns the statistics of those `accounts` whose events have subscribers.
     async fn figures_wanted<'s>(
         &mut self,
         context: &'s MonitorContext,

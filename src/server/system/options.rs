@@ -1,7 +1,6 @@
-//! Parses the options in a request's body: which servers it is for, and the arguments of a page.
+//! Parses the options in a request's body: which servers it addresses, and the arguments of a page.
 //!
-//! Names, types and error texts are those of nats-server's option structs (`events.go`,
-//! `monitor.go`).
+//! Names, types and error messages match nats-server's option structs (`events.go`, `monitor.go`).
 
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -9,15 +8,15 @@ use trunkline_base::go_json::{Written, fold};
 use trunkline_base::json_errors;
 use trunkline_protocols::protocol::info::ServerInfo;
 
-/// The options of one kind of request, in addition to those of [`Filter`].
+/// The schema of one kind of request: its options, in addition to those of [`Filter`].
 #[derive(Debug)]
 pub(super) struct Form {
-    /// The name of nats-server's struct, for error texts.
+    /// The name of nats-server's struct, for error messages.
     pub(super) name: &'static str,
     pub(super) fields: &'static [Field],
 }
 
-/// An option: its name, its type, and the argument of the page that it becomes.
+/// An option: its name, its type, and the page argument that it maps to.
 pub(super) type Field = (&'static str, OptionType, &'static str);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,18 +25,18 @@ pub(super) enum OptionType {
     /// A string that has its own type in nats-server.
     Sort,
     Switch,
-    /// A switch that gives the argument `subs` this value.
+    /// A boolean that sets the argument `subs` to this value.
     Subscriptions(&'static str),
     Integer,
     Unsigned,
-    /// A number for open, closed or all connections.
+    /// A number that selects open, closed or all connections.
     State,
-    /// Nanoseconds.
+    /// A duration in nanoseconds.
     Span,
     Texts,
 }
 
-/// The servers that a request is for. Others do not answer.
+/// Selects the servers that a request addresses. Other servers do not respond.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Filter {
     name: String,
@@ -65,14 +64,14 @@ const FILTER: &[Field] = &[
     ("domain", OptionType::Text, ""),
 ];
 
-/// Asks a server with `strict_compatibility` for the fields that nats-server lacks.
+/// Requests the fields that nats-server lacks from a server with `strict_compatibility`.
 const OWN: &[Field] = &[("trunkline", OptionType::Switch, "trunkline")];
 
 impl Form {
-    /// Parses a body. An empty one has no options.
+    /// Parses a body. An empty body has no options.
     ///
     /// # Errors
-    /// Go's text for the mistake.
+    /// The error, worded as in Go.
     pub(super) fn read(&self, body: &[u8]) -> Result<Options, String> {
         let mut options = Options::default();
         if body.is_empty() {
@@ -102,8 +101,9 @@ impl Form {
         Ok(options)
     }
 
-    /// The options among the fields, by their own names. As in Go, the last of equal keys counts,
-    /// and `null` changes nothing but a list. A value of the wrong type is refused.
+    /// Extracts the known options from `fields`, keyed by their canonical names. As in Go, the last
+    /// of duplicate keys wins, and `null` affects only lists. A value of the wrong type is
+    /// rejected.
     fn known(&self, fields: Vec<(String, Written)>) -> Result<Map<String, Value>, String> {
         let form = self.name;
         let mut object = Map::new();
@@ -133,8 +133,10 @@ impl Form {
 }
 
 impl OptionType {
+    /// Checks that `value` has this type.
+    ///
     /// # Errors
-    /// The found and the expected type.
+    /// The actual and the expected type.
     fn check(self, value: &Value) -> Result<(), (String, &'static str)> {
         let (fits, expected) = match self {
             OptionType::Text => (value.is_string(), "string"),
@@ -157,7 +159,7 @@ impl OptionType {
         }
     }
 
-    /// The value as arguments of the page. Empty and false values give none.
+    /// Converts a value to page arguments. Empty and false values produce none.
     fn values(self, value: &Value) -> Vec<String> {
         let one = match (self, value) {
             (OptionType::Texts, Value::Array(texts)) => {
@@ -209,7 +211,7 @@ impl Filter {
         }
     }
 
-    /// Whether it includes the server with this `INFO`.
+    /// Whether the filter matches the server with this `INFO`.
     pub(super) fn includes(&self, info: &ServerInfo) -> bool {
         let is_meant = |filter: &str, value: &str| match (filter, self.is_exact) {
             ("", _) => true,
@@ -225,7 +227,7 @@ impl Filter {
 }
 
 impl Options {
-    /// The first value of an argument, or an empty text.
+    /// The first value of an argument, or an empty string.
     pub(super) fn text(&self, argument: &str) -> &str {
         let values = self.arguments.get(argument);
         values

@@ -1,12 +1,13 @@
-//! The other servers, as their events describe them: which there are, and how many clients and leaf
+//! Tracks the other servers from their events: which ones exist, and how many clients and leaf
 //! nodes each has in each account (nats-server `updateRemoteServer`).
 //!
 //! Invariants
-//! - The counts of a server end when it says that it stops, when its last link ends, or when it has
-//!   been silent for [`SILENCE_MAX`].
-//! - Events of a server whose last link has ended do not count until it has a link again. They may
-//!   have waited in a queue.
-//! - The servers and the counts have limits. Servers with links are known beyond the limit.
+//! - A server's counts are dropped when it announces its stop, when its last link ends, or when it
+//!   has been silent for [`SILENCE_MAX`].
+//! - Events from a server whose last link has ended are ignored until it has a link again, because
+//!   they may have been delayed in a queue.
+//! - The numbers of servers and of counts are bounded. Servers with links are tracked even beyond
+//!   the limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,12 +15,12 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 
-/// Servers without a route that are remembered. Each leaf node may share the system account.
+/// Maximum number of servers tracked without a route. Every leaf node may share the system account.
 const SERVERS_MAX: usize = 1 << 15;
 const SERVER_ID_BYTES_MAX: usize = 128;
-/// Pairs of an account and a server with clients in it. Further ones are ignored.
+/// Maximum number of tracked pairs of an account and a server. Further pairs are ignored.
 const COUNTS_MAX: usize = 1 << 18;
-/// nats-server's. A server sends its statistics every ten seconds.
+/// The same timeout as in nats-server. A server sends its statistics every ten seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(150);
 
 #[derive(Debug, Default)]
@@ -27,16 +28,16 @@ pub(super) struct Peers {
     /// By server id.
     servers: BTreeMap<Rc<str>, Peer>,
     linked: BTreeSet<String>,
-    /// Those that are heard without a route: in other clusters, or beyond leaf nodes.
+    /// The servers known without a route: in other clusters, or behind leaf nodes.
     distant: BTreeSet<Rc<str>>,
-    /// Servers without clients and leaf nodes in an account are not here.
+    /// Omits servers that have no clients or leaf nodes in the account.
     counts: BTreeMap<AccountId, BTreeMap<Rc<str>, Counts>>,
     counts_len: usize,
     /// Accounts whose counts have changed.
     changed: BTreeSet<AccountId>,
 }
 
-/// What an account has on other servers.
+/// An account's connections on other servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Counts {
     pub(super) clients: u32,
@@ -50,7 +51,7 @@ struct Peer {
 }
 
 impl Peers {
-    /// Notes an event of a server. Returns whether the server is new.
+    /// Records an event from a server. Returns whether the server is new.
     pub(super) fn hear(&mut self, server: &str, now: Now) -> bool {
         if let Some(peer) = self.servers.get_mut(server) {
             if !peer.has_left {
@@ -66,7 +67,7 @@ impl Peers {
         is_taken
     }
 
-    /// Notes how many clients a server has in an account. [`Peers::hear`] comes first.
+    /// Records a server's client count for an account. [`Peers::hear`] must be called first.
     pub(super) fn count(&mut self, server: &str, account: AccountId, count: Counts) {
         let known = self.servers.get_key_value(server);
         let Some((server, _)) = known.filter(|(_, peer)| !peer.has_left) else {
@@ -84,7 +85,8 @@ impl Peers {
         self.changed.insert(account);
     }
 
-    /// A server says that it stops. Only the end of its route tells that of a server with one.
+    /// Handles a server's announcement that it is stopping. A server with a route is forgotten only
+    /// when that route ends.
     pub(super) fn depart(&mut self, server: &str) {
         self.forget_clients(server);
         if self.distant.remove(server) {
@@ -109,14 +111,14 @@ impl Peers {
         });
     }
 
-    /// Forgets an account, whose number now belongs to another one.
+    /// Forgets an account whose id has been reused for another.
     pub(super) fn forget_account(&mut self, account: AccountId) {
         let counts = self.counts.remove(&account);
         self.counts_len -= counts.map_or(0, |counts| counts.len());
         self.changed.insert(account);
     }
 
-    /// These are the servers that have links now.
+    /// Updates the set of servers that currently have links.
     pub(super) fn link(&mut self, linked: &BTreeSet<String>, now: Now) {
         let before = std::mem::replace(&mut self.linked, linked.clone());
         for server in before.difference(linked) {

@@ -1,6 +1,6 @@
 //! `$JS.API.ACCOUNT.PURGE.<account>`: the system account deletes all streams of an account.
 //!
-//! The account need not exist any more. The answer comes when no restart brings a stream back.
+//! The account need not exist any more. The response is sent once the deletions are durable.
 
 use super::handler::RequestHandler;
 use serde::Serialize;
@@ -17,7 +17,7 @@ const ANSWER: &str = "io.nats.jetstream.api.v1.account_purge_response";
 
 /// How long to wait for the disk between two steps.
 const PAUSE: Duration = Duration::from_millis(2);
-/// The other requests of operators wait meanwhile, so a purge has an end.
+/// Timeout of a purge, because other operator requests wait behind it.
 const PURGE_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Default, Serialize)]
@@ -26,7 +26,7 @@ struct Purged {
     initiated: bool,
 }
 
-/// The account that a subject wants purged, if it is such a request.
+/// Extracts the account from the subject of a purge request.
 pub(super) fn account_in(subject: &str) -> Option<&str> {
     let account = subject.strip_prefix("$JS.API.ACCOUNT.PURGE.")?;
     (!account.contains('.')).then_some(account)

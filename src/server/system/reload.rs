@@ -1,13 +1,13 @@
-//! How the services ask the supervisor for a reload.
+//! The interface through which the services request a reload from the supervisor.
 
 use std::fmt;
 use std::ops::Deref;
 use tokio::sync::oneshot;
 
-/// Takes the result of a reload: the reason if it was refused.
+/// Receives the result of a reload, with the reason if it was rejected.
 pub type ReloadReply = oneshot::Sender<Result<(), String>>;
 
-/// Starts a reload.
+/// A callback that starts a reload.
 pub struct AskReload(pub Box<dyn Fn(ReloadReply) + Send>);
 
 impl Deref for AskReload {

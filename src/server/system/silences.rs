@@ -1,4 +1,4 @@
-//! Carries out a user's order to silence a trouble, and keeps the silences in the store.
+//! Executes a user's request to silence an alert, and persists the silences in the store.
 
 use super::envelope::Content;
 use super::handler::{Publication, RequestHandler, requester};
@@ -19,10 +19,11 @@ use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::auth::Operation;
 use trunkline_shards::shard::command::{Command, Outcome};
 
-/// The trouble to silence may be that of the disk, so an answer waits no longer for the file.
+/// How long a response waits for the file to be saved. The alert being silenced may be about that
+/// very disk.
 const SAVED_WITHIN: Duration = Duration::from_secs(1);
 
-/// One write of the file is under way at a time, and one more may wait for it.
+/// At most one write of the file runs at a time, and at most one more waits.
 static WRITING: Mutex<()> = Mutex::const_new(());
 static WAITING: Semaphore = Semaphore::const_new(1);
 
@@ -72,15 +73,16 @@ async fn carry_out(context: &MonitorContext, message: &ReceivedMessage) -> Resul
     Ok(silence)
 }
 
-/// A user who may delete a stream could end its troubles anyway. An explanation does not look up
-/// the stream, so the user's session has checked a narrowed grant (`Judge::silence`).
+/// Requires the permission to delete the stream, which would end its alerts anyway. `Explain` does
+/// not look up the stream, so the user's session has already checked a narrowed grant
+/// (`Judge::silence`).
 async fn check_right(
     context: &MonitorContext,
     account: &str,
     requester: &ClientInfo,
     order: &SilenceOrder,
 ) -> Result<(), String> {
-    // The permissions of a user who has come through an import are about another account.
+    // The permissions of a user who came through an import apply to a different account.
     if order.account != account || requester.account != account || order.stream.is_empty() {
         return Err("only a user of the system account may silence this trouble".to_owned());
     }
@@ -93,13 +95,13 @@ async fn check_right(
     }
 }
 
-/// `None` without JetStream.
+/// The store's directory, or `None` without JetStream.
 fn store_of(context: &MonitorContext) -> Option<PathBuf> {
     let options = context.server_state().options.jetstream.as_ref()?;
     Some(options.store())
 }
 
-/// Reads the silences at the start.
+/// Loads the silences at startup.
 pub(super) fn load(context: &MonitorContext) {
     let Some(line) = store_of(context).and_then(|it| silences_file::read(&it).transpose()) else {
         return;
@@ -110,7 +112,7 @@ pub(super) fn load(context: &MonitorContext) {
     }
 }
 
-/// Returns whether any of the silences was new.
+/// Merges in `all`. Returns whether any of the silences was new.
 pub(super) fn merge(context: &MonitorContext, all: Vec<Silence>) -> bool {
     let mut silences = context.trends.silences.borrow_mut();
     silences.forget_old(context.unix_seconds());
@@ -121,7 +123,7 @@ pub(super) fn merge(context: &MonitorContext, all: Vec<Silence>) -> bool {
     has_changed
 }
 
-/// Writes the silences on another thread. Returns whether they are known to be stored.
+/// Writes the silences on a blocking thread. Returns whether they are known to be stored.
 pub(super) async fn save(context: Rc<MonitorContext>) -> bool {
     let (Some(store), Ok(waiting)) = (store_of(&context), WAITING.try_acquire()) else {
         return false;

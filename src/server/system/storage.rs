@@ -1,4 +1,4 @@
-//! The advisory that the disk of the streams is full (nats-server `JSServerOutOfSpaceAdvisory`).
+//! The advisory that the streams' disk is full (nats-server `JSServerOutOfSpaceAdvisory`).
 
 use super::envelope::{EnvelopeWriter, json};
 use super::handler::{Publication, RequestHandler};
@@ -20,8 +20,7 @@ struct OutOfStorage<'a> {
     domain: &'a str,
 }
 
-/// Waits until the disk becomes full, and returns the advisory. Without JetStream it waits for
-/// ever.
+/// Waits until the disk becomes full, and returns the advisory. Never completes without JetStream.
 pub(super) async fn advisory(handler: &RequestHandler) -> Publication {
     let state = handler.context.server_state();
     let Some(store) = &state.store else {

@@ -1,20 +1,19 @@
-//! Counts of subscribers that wait for the counts of other servers (nats-server
-//! `debugSubscribers`).
+//! Subscriber counts that are being aggregated across servers (nats-server `debugSubscribers`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// After this time a sum is sent without the counts that are missing.
+/// After this time, a sum is sent without the missing counts.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-/// Bytes of the sums that wait. Further requests are refused.
+/// Memory limit for pending sums. Further requests are rejected.
 const BYTES_MAX: usize = 1 << 20;
-/// Bytes that a sum counts beside its reply subject.
+/// The memory accounted per sum, in addition to its reply subject.
 const SUM_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Sums {
-    /// By their numbers, so the oldest is first.
+    /// Keyed by number, so the oldest is first.
     waiting: BTreeMap<u64, Sum>,
     bytes: usize,
     begun: u64,
@@ -29,7 +28,8 @@ pub(super) struct Sum {
 }
 
 impl Sums {
-    /// Begins to wait for so many servers. Returns the number of the sum, or `None` at the limit.
+    /// Starts a sum that awaits `servers` counts. Returns its number, or `None` if the limit is
+    /// reached.
     pub(super) fn begin(
         &mut self,
         reply: &str,
@@ -53,7 +53,7 @@ impl Sums {
         Some(self.begun)
     }
 
-    /// Adds the count of a server. Returns the sum if that was the last one.
+    /// Adds one server's count. Returns the sum if it is now complete.
     pub(super) fn add(&mut self, number: u64, count: u32) -> Option<Sum> {
         let sum = self.waiting.get_mut(&number)?;
         sum.count += u64::from(count);
@@ -61,13 +61,13 @@ impl Sums {
         (sum.servers_left == 0).then(|| self.remove(number))?
     }
 
-    /// When [`Sums::expired`] has one.
+    /// When [`Sums::expired`] will next return a sum.
     pub(super) fn next_at(&self) -> Now {
         let oldest = self.waiting.values().next();
         oldest.map_or(Now::NEVER, |sum| sum.ends_at)
     }
 
-    /// Removes a sum whose time is over.
+    /// Removes and returns a sum that has timed out.
     pub(super) fn expired(&mut self, now: Now) -> Option<Sum> {
         let number = *self.waiting.keys().next()?;
         (self.next_at() <= now).then(|| self.remove(number))?

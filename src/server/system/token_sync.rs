@@ -1,12 +1,12 @@
-//! The full resolvers of a system exchange their tokens, so a server that has missed a push
-//! catches up. The exchange is nats-server's (`DirAccResolver`).
+//! Synchronizes tokens between the full resolvers of a system, so that a server that missed a push
+//! catches up. The protocol is nats-server's (`DirAccResolver`).
 //!
-//! A server sends the hash of its directory when it meets a new server, and after each `interval`.
-//! Each server with another hash answers with all its tokens.
+//! A server sends the hash of its directory when it meets a new server, and once per `interval`.
+//! Each server with a different hash responds with all its tokens.
 //!
 //! Invariants
 //! - A token is stored only if a trusted operator has signed it, and if it is newer.
-//! - The tokens that wait are limited in bytes. Further ones come again in the next round.
+//! - The pending tokens are bounded in bytes. Any excess is offered again in the next round.
 
 use super::claims::{ClaimsChange, PACK, ask_supervisor, hash_of, in_directory};
 use super::handler::{Publication, RequestHandler};
@@ -17,21 +17,22 @@ use trunkline_base::clock::Now;
 use trunkline_configuration::claims::is_public_key;
 use trunkline_configuration::model::{Resolver, TokenDirectory};
 
-/// Followed by its id, the subject on which a server wants the tokens of the others.
+/// Prefix of the subject on which a server receives the other servers' tokens. The server's id
+/// follows.
 pub(super) const TOKENS_INBOX: &str = "$SYS._INBOX_TOKENS.";
 const OFFERED_BYTES_MAX: usize = 32 << 20;
-/// What a waiting token takes beside its text.
+/// The memory accounted per pending token, in addition to its text.
 const OFFER_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct TokenSync {
     asks_at: Now,
-    /// Accounts and their tokens. Most servers offer the same ones.
+    /// Pairs of account and token. A set, because most servers offer the same ones.
     offered: BTreeSet<(String, String)>,
     offered_bytes: usize,
 }
 
-/// Work that reads the directory.
+/// A step of the synchronization. Each reads the directory.
 #[derive(Debug)]
 pub(super) enum Step {
     Ask,
@@ -39,7 +40,7 @@ pub(super) enum Step {
 }
 
 impl TokenSync {
-    /// When [`TokenSync::next_step`] has one.
+    /// When [`TokenSync::next_step`] will next return a step.
     pub(super) fn next_at(&self) -> Now {
         if self.offered.is_empty() {
             self.asks_at
@@ -48,12 +49,12 @@ impl TokenSync {
         }
     }
 
-    /// There is a new server, which may have newer tokens.
+    /// Schedules an immediate exchange, because a new server may have newer tokens.
     pub(super) fn ask_soon(&mut self) {
         self.asks_at = Now::ZERO;
     }
 
-    /// Takes in one message of an answer. Ignores one that is not valid.
+    /// Handles one message of a response. Invalid messages are ignored.
     pub(super) fn offer(&mut self, body: &[u8]) {
         let bytes = self.offered_bytes + body.len() + OFFER_BYTES;
         let parts = str::from_utf8(body)
@@ -90,7 +91,7 @@ impl TokenSync {
 }
 
 impl Step {
-    /// Returns the request to the other servers, if there is one.
+    /// Runs the step. Returns the request to publish to the other servers, if any.
     pub(super) async fn run(self, handler: &RequestHandler) -> Option<Publication> {
         let Step::Merge(mut offered) = self else {
             let hash = in_directory(handler, hash_of).await?;
@@ -100,7 +101,7 @@ impl Step {
                 ..Publication::plain(PACK, hash.to_vec())
             });
         };
-        // Only tokens that differ cost the supervisor a signature.
+        // Skip unchanged tokens, which saves the supervisor a signature check each.
         let differing = move |directory: &TokenDirectory| {
             offered.retain(|(key, token)| token_files::read(directory, key).as_ref() != Ok(token));
             Ok(offered)

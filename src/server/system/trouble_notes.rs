@@ -13,17 +13,18 @@ use trunkline_net::conversation::Conversation;
 
 pub(super) const SUBJECT: &str = "$SYS._CONSOLE.NOTES";
 
-/// So many silences take under 4 KiB, which fits a small `max_payload`.
+/// Number of silences per message. They take under 4 KiB, which fits a small `max_payload`.
 const SILENCES_AT_ONCE: usize = 24;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct TroubleNotes {
-    /// Gateways and leaf nodes carry the system account to other clusters too.
+    /// The sender's cluster. Needed because gateways and leaf nodes carry the system account to
+    /// other clusters.
     cluster: String,
-    /// The name and the id of the sender, if it begins to stop.
+    /// The sender's name and id, if it is starting to stop.
     stopping: Option<[String; 2]>,
-    /// The servers that are back from a planned stop, which they cannot know themselves.
+    /// The servers that have returned from a planned stop, which they cannot know themselves.
     returned: Vec<String>,
     silences: Vec<Silence>,
     /// Each is parsed on its own, because a later release may have further kinds of events.
@@ -64,7 +65,7 @@ impl TroubleNotes {
     }
 }
 
-/// This server begins to stop on purpose.
+/// Announces that this server is starting a planned stop.
 pub(super) fn tell_of_stop(context: &MonitorContext, conversation: &mut Conversation) {
     let state = context.server_state();
     if state.options.cluster.is_none() {
@@ -80,7 +81,7 @@ pub(super) fn tell_of_stop(context: &MonitorContext, conversation: &mut Conversa
     notes.send(context, conversation);
 }
 
-/// Tells a server that has come what it has missed.
+/// Sends a newly joined server the state that it has missed.
 pub(super) fn greet(context: &MonitorContext, conversation: &mut Conversation) {
     history::send_digest(context, conversation);
     let returned = context.trends.restarts.borrow().returned(context.clock());
@@ -102,7 +103,7 @@ pub(super) fn greet(context: &MonitorContext, conversation: &mut Conversation) {
     }
 }
 
-/// Takes in the notes of another server. Ignores a message that is not valid.
+/// Handles the notes of another server. Invalid messages are ignored.
 pub(super) fn hear(body: &[u8], context: &Rc<MonitorContext>, conversation: &mut Conversation) {
     let info = &context.server_state().info;
     let notes = serde_json::from_slice::<TroubleNotes>(body).ok();

@@ -1,4 +1,4 @@
-//! The answer to `$SYS.REQ.USER.INFO`: a user's own name, account and permissions.
+//! The response to `$SYS.REQ.USER.INFO`: a user's own name, account and permissions.
 
 use serde::Serialize;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,12 +14,13 @@ pub(super) struct UserInfo<'a> {
     pub(super) user_name: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) permissions: Option<Allowed>,
-    /// Nanoseconds until the user's token ends.
+    /// Nanoseconds until the user's token expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) expires: Option<i64>,
 }
 
-/// The whole seconds from `now` to a time since the Unix epoch, in nanoseconds. `None` for zero.
+/// The time from `now` to the Unix time `until`, in nanoseconds and truncated to whole seconds.
+/// `None` if that is zero.
 pub(super) fn nanos_left(until: Duration, now: SystemTime) -> Option<i64> {
     let left = until.saturating_sub(now.duration_since(UNIX_EPOCH).unwrap_or_default());
     let nanos = Duration::from_secs(left.as_secs()).as_nanos();

@@ -1,11 +1,11 @@
-//! Queues for requests, with a separate one for the system account.
+//! Request queues, with a separate one for the system account.
 //!
 //! Invariants
 //! - A request from the system account waits only for other requests from that account.
-//! - Every other account has a queue of its own, and the queues are served in turn. So an account
-//!   with many requests delays only itself.
-//! - Every queue is limited in bytes. A request that finds its queue full is returned to the
-//!   caller, which refuses it.
+//! - Every other account has its own queue, and the queues are served round-robin. An account with
+//!   many requests therefore delays only itself.
+//! - Every queue is bounded in bytes. A request that finds its queue full is returned to the
+//!   caller, which rejects it.
 
 use super::catalogue::Service;
 use trunkline_base::fair_queue::{FairQueue, Queued};
@@ -13,13 +13,12 @@ use trunkline_base::subject::is_imported_reply;
 use trunkline_jetstream::admission::{OPERATOR_QUEUE, TENANT_QUEUE};
 use trunkline_net::conversation::ReceivedMessage;
 
-/// Bytes that a request counts in addition to its own.
+/// The overhead accounted per request, in addition to its own bytes.
 const REQUEST_BYTES: usize = 256;
 
 /// A request, and the service that it is for.
 pub(super) type Request = (Service, ReceivedMessage);
 
-/// All queues.
 #[derive(Debug, Default)]
 pub(super) struct RequestQueues {
     operators: FairQueue<Waiting>,
@@ -51,7 +50,7 @@ impl RequestQueues {
     /// # Errors
     /// Returns the request when its queue is full.
     pub(super) fn add(&mut self, request: Request, system: &str) -> Result<(), Request> {
-        // Such a request comes from another account.
+        // A request with an imported reply subject comes from another account.
         let is_imported = is_imported_reply(request.1.reply.as_bytes());
         let waiting = Waiting {
             is_of_operator: !is_imported || account_of(&request.1.subject) == system,
@@ -65,12 +64,12 @@ impl RequestQueues {
         pushed.map_err(|rejected| rejected.request)
     }
 
-    /// The oldest request of the system account.
+    /// Pops the system account's oldest request.
     pub(super) fn next_of_operators(&mut self) -> Option<Request> {
         Some(self.operators.pop()?.request)
     }
 
-    /// The oldest request of the account that is next in turn.
+    /// Pops the oldest request of the next account in round-robin order.
     pub(super) fn next_of_accounts(&mut self) -> Option<Request> {
         Some(self.accounts.pop()?.request)
     }
@@ -86,8 +85,8 @@ fn weight((_, message): &Request) -> usize {
     REQUEST_BYTES + bytes.iter().sum::<usize>()
 }
 
-/// The name of the account in `$SYS.REQ.ACCOUNT.<name>.…` and `$SYS.REQ.USER.<name>.…`. The broker
-/// writes it there for requests through an import. All other requests share a queue.
+/// Extracts the account name from `$SYS.REQ.ACCOUNT.<name>.…` or `$SYS.REQ.USER.<name>.…`. The
+/// broker inserts it for requests that pass through an import. All other requests share a queue.
 fn account_of(subject: &str) -> &str {
     subject.split('.').nth(3).unwrap_or_default()
 }
