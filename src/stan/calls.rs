@@ -1,5 +1,5 @@
-//! Requests to the JetStream API. Each is repeated until it is answered, as its stream may be
-//! between two leaders. So each must do no harm if it arrives twice. *Control path.*
+//! Requests to the JetStream API. Each is retried until it is answered, because its stream may be
+//! between leaders, so each must be idempotent. *Control path.*
 
 use super::channels::ChannelCall;
 use super::groups::GroupCall;
@@ -19,23 +19,23 @@ pub(super) const STREAM_NOT_FOUND: u16 = errors::STREAM_NOT_FOUND.err_code;
 pub(super) const CONSUMER_NOT_FOUND: u16 = errors::CONSUMER_NOT_FOUND.err_code;
 pub(super) const NAME_IN_USE: u16 = errors::STREAM_NAME_IN_USE.err_code;
 
-/// Errors that pass: no leader, an unknown outcome, offline, too many requests. 0 is a status
+/// Transient errors: no leader, unknown outcome, offline, too many requests. 0 stands for a status
 /// without an error.
 const PASSING: [u16; 8] = [0, 10008, 10051, 10118, 10119, 10167, 10194, 10195];
 
 const REPEAT_FIRST: Duration = Duration::from_millis(500);
 const REPEAT_AFTER_REFUSAL: Duration = Duration::from_millis(100);
-/// Clients have stopped waiting by then.
+/// How long a request is retried. Clients have timed out by then.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Who gets the answer.
+/// What a request is for, which determines the handler of its response.
 #[derive(Clone, Debug)]
 pub(super) enum Purpose {
-    /// The page of all streams that begins here.
+    /// The page of the stream list that starts at this offset.
     List(usize),
-    /// A stream that may be a channel.
+    /// The info of a stream that may be a channel.
     Lookup(String),
-    /// New limits for this stream.
+    /// An update of this stream's limits.
     Update(String),
     Channel(u64, ChannelCall),
     Group(u64, GroupCall),
@@ -47,7 +47,7 @@ pub(super) struct Call {
     body: Vec<u8>,
     pub(super) purpose: Purpose,
     began: Now,
-    /// The last one that passes.
+    /// The last transient failure.
     failure: Option<Failure>,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Failure {
     pub(super) text: String,
 }
 
-/// The payload of an answer that is no error.
+/// The payload of a successful response, or the error.
 pub(super) type Outcome<'a> = Result<&'a [u8], Failure>;
 
 impl Failure {
@@ -98,7 +98,7 @@ pub(super) fn read<T: DeserializeOwned>(outcome: Outcome<'_>) -> Result<T, Failu
 }
 
 impl Adapter {
-    /// Sends a request to `$JS.API.<call>`. Returns its number.
+    /// Sends a request to `$JS.API.<call>`, and returns its number.
     pub(super) fn call(&mut self, call: &str, body: Vec<u8>, purpose: Purpose) -> u64 {
         self.request(format!("$JS.API.{call}").into_bytes(), body, purpose)
     }
@@ -150,7 +150,7 @@ impl Adapter {
         let steps = price::STREAM_REQUEST + answer.payload.len() * price::JSON_BYTE;
         io.log.meter.count(steps);
         let outcome = match call.purpose {
-            // Acks that found no consumer are not sent again, so there is nothing to wait for.
+            // Acks that found no consumer are not resent, so any response ends the wait.
             Purpose::Group(_, GroupCall::AwaitAcks) => Ok(answer.payload),
             _ => outcome(answer),
         };

@@ -1,7 +1,7 @@
-//! Finds, creates and deletes the streams of channels. *Control path.*
+//! Finds, creates and deletes the streams that back channels. *Control path.*
 //!
-//! A list of all streams and their advisories tell which channels there are. If an advisory is
-//! lost, the adapter asks when a channel is used.
+//! The adapter learns which channels exist from a list of all streams, and from their advisories.
+//! If an advisory is lost, it queries the stream when the channel is used.
 
 use super::calls::{self, Failure, NAME_IN_USE, Outcome, PATIENCE, Purpose, STREAM_NOT_FOUND};
 use super::mapping::{CLIENTS_STREAM, apply_limits, channel_config, channel_of, stream_name};
@@ -21,15 +21,16 @@ use trunkline_jetstream::stream::Rest;
 
 pub(super) const TOO_MANY_CHANNELS: &str = "too many channels";
 
-/// How often a channel looks whether what it waits for has happened.
+/// Polling interval of a channel that is waiting for something.
 const TICK: Duration = Duration::from_millis(20);
-/// The pause between two questions about a stream that takes no messages.
+/// Interval between two queries about a stream that accepts no messages.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
-/// How long a new channel waits to hear whether a stream that was just created is that channel.
+/// How long a new channel waits for pending lookups, in case a newly created stream already is that
+/// channel.
 const LOOKUP_WAIT: Duration = Duration::from_millis(500);
 const LIST_AGAIN: Duration = Duration::from_secs(1);
 
-/// What a channel takes beside its names.
+/// The memory accounted per channel, in addition to its names.
 const CHANNEL_BYTES: usize = 512;
 
 #[derive(Debug, Default)]
@@ -37,13 +38,13 @@ pub(super) struct Channels {
     all: BTreeMap<u64, Channel>,
     by_name: BTreeMap<String, u64>,
     by_stream: BTreeMap<String, u64>,
-    /// Those that count against `max_channels`, with their names in lower case.
+    /// The channels that count against `max_channels`, with their names in lower case.
     admitted: BTreeSet<(String, u64)>,
     due: BTreeSet<u64>,
-    /// Whether a list of all streams has been read.
+    /// Whether the full list of streams has been read.
     is_listed: bool,
     listing: Option<u64>,
-    /// The streams about which it asks because of an advisory.
+    /// The streams being looked up because of an advisory.
     lookups: BTreeSet<String>,
 }
 
@@ -51,13 +52,14 @@ pub(super) struct Channels {
 pub(super) struct Channel {
     pub(super) name: String,
     pub(super) stream: String,
-    /// Where its stream takes messages, and whether its subscription is of exactly that subject.
+    /// The subject on which the stream accepts messages, and whether it subscribes to exactly that
+    /// subject.
     pub(super) subject: (Vec<u8>, bool),
     state: State,
     call: Option<u64>,
-    /// No question is repeated earlier.
+    /// The earliest time at which a query may be repeated.
     ask_at: Now,
-    /// When its subject last had a subscription.
+    /// When the stream's subject last had a subscription.
     pub(super) heard_at: Now,
     pub(super) active_at: Now,
     pub(super) unsent: VecDeque<Unsent>,
@@ -67,9 +69,9 @@ pub(super) struct Channel {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// The adapter must ask whether it has a stream.
+    /// The adapter must query whether the channel has a stream.
     Unknown,
-    /// Since then it knows that there is none.
+    /// The channel has been known to have no stream since this time.
     Missing(Now),
     Open,
 }
@@ -78,7 +80,7 @@ enum State {
 pub(super) enum ChannelCall {
     Info,
     Create,
-    /// Before the deletion of an inactive channel: clients of JetStream may use it.
+    /// A check before deleting an inactive channel, which JetStream clients may still be using.
     LastMessage,
     Consumers,
     Delete,
@@ -104,7 +106,7 @@ struct Page {
     total: usize,
     streams: Vec<StreamInfo>,
     consumers: Vec<super::groups::ConsumerInfo>,
-    /// The names of those that could not be asked.
+    /// The names of the assets that did not respond.
     missing: Option<Vec<String>>,
 }
 
@@ -139,12 +141,12 @@ impl Channels {
         !self.due.is_empty()
     }
 
-    /// Whether it is certain that there are `max` channels. 0 is no limit.
+    /// Whether the channel limit `max` is certainly reached. 0 means no limit.
     pub(super) fn are_at(&self, max: u64) -> bool {
         self.is_listed && self.lookups.is_empty() && (1..=self.admitted.len() as u64).contains(&max)
     }
 
-    /// Its stream may be gone.
+    /// Marks a channel for a recheck, because its stream may be gone.
     pub(super) fn doubt(&mut self, number: u64) {
         let channel = self.get_mut(number);
         if channel.is_open() {
@@ -163,7 +165,7 @@ impl Channels {
             by_name,
             by_stream,
             admitted,
-            // These may name channels that have gone.
+            // No invariants to check: these may refer to channels that are gone.
             due: _,
             lookups: _,
             is_listed: _,
@@ -180,7 +182,8 @@ impl Channels {
 }
 
 impl Adapter {
-    /// The number of a channel, which may not have its stream yet.
+    /// Returns a channel's number, creating its entry if necessary. The channel may not have a
+    /// stream yet.
     pub(super) fn channel_for(&mut self, name: &str) -> u64 {
         self.channels.find(name).unwrap_or_else(|| {
             let number = self.new_number();
@@ -218,7 +221,7 @@ impl Adapter {
         self.bytes -= channel.bytes();
     }
 
-    /// Asks for a page of all streams. The first one ends an earlier list.
+    /// Requests a page of the stream list, and cancels any earlier list request.
     pub(super) fn list_channels(&mut self, offset: usize) {
         if let Some(earlier) = self.channels.listing {
             self.cancel_call(earlier);
@@ -277,7 +280,7 @@ impl Adapter {
         }
     }
 
-    /// Takes note of a stream that may be a channel, and gives it the configured limits.
+    /// Registers a stream that may be a channel, and applies the configured limits to it.
     fn learn(&mut self, mut config: StreamConfig) {
         let known = self.channels.by_stream.get(&config.name).copied();
         let name = channel_of(&config);
@@ -304,12 +307,13 @@ impl Adapter {
             self.warn(format!(
                 "cannot give {stream:?} its limits and replicas: {text}"
             ));
-            // The other servers of a cluster may start later.
+            // Retry later, because the cluster's other servers may not have started yet.
             self.wake(Timer::Listing, PATIENCE);
         }
     }
 
-    /// Returns `false` if the channel has another stream.
+    /// Binds a channel to the stream `config`. Returns `false` if the channel already has a
+    /// different stream.
     fn open_channel(&mut self, number: u64, config: &StreamConfig) -> bool {
         let own = &mut self.channels;
         let place = own.place_of(number);
@@ -336,7 +340,7 @@ impl Adapter {
         if !was_open {
             groups.iter().for_each(|group| self.groups.touch(*group));
         }
-        // The answer to a deletion decides.
+        // If a deletion is in flight, its response decides the state.
         let call = channel.call.and_then(|it| self.calls.get(&it));
         if !call.is_some_and(|it| matches!(it.purpose, Purpose::Channel(_, ChannelCall::Delete))) {
             channel.state = State::Open;
@@ -347,7 +351,7 @@ impl Adapter {
         true
     }
 
-    /// Goes on with the channels that wait for something.
+    /// Advances one slice of the channels that are due.
     pub(super) fn serve_channels(&mut self, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
         while let Some(number) = self.channels.due.pop_first() {
@@ -395,7 +399,7 @@ impl Adapter {
         self.channels.get_mut(number).call = Some(call);
     }
 
-    /// For a channel that has been without a stream for so long.
+    /// Creates the stream of a channel that has had none for `waited`, if anything needs it.
     fn create_channel(&mut self, number: u64, waited: Duration) {
         let own = &self.channels;
         if !own.is_listed || !own.lookups.is_empty() && waited < LOOKUP_WAIT {
@@ -431,7 +435,7 @@ impl Adapter {
         let (folded, _) = own.place_of(number);
         let next = own.admitted.range((folded.clone(), 0)..).next();
         if let Some((_, other)) = next.filter(|(other, _)| *other == folded) {
-            // Programs compare this text, with its spelling.
+            // Programs compare this text, so the typo must stay.
             return Err(format!(
                 "rejecting channel \"{name}\" because channel \"{}\" alreay exists (different \
                  cases not allowed)",
@@ -449,7 +453,7 @@ impl Adapter {
         Ok(())
     }
 
-    /// Refuses the publishes and the subscriptions that wait for a channel.
+    /// Rejects the publishes and subscriptions that wait for a channel.
     fn refuse_waiting(&mut self, number: u64, error: &str) {
         self.refuse_unsent(number, Now::NEVER, error);
         for group in self.channels.get(number).groups.clone() {
@@ -457,7 +461,7 @@ impl Adapter {
         }
     }
 
-    /// Begins to delete an open channel that has been inactive for too long.
+    /// Starts deleting an open channel if it has been inactive for too long.
     fn review_activity(&mut self, number: u64) {
         match self.inactive_at(number) {
             at if at <= self.time.now => self.ask(number, ChannelCall::LastMessage),
@@ -562,7 +566,7 @@ impl Adapter {
     }
 }
 
-/// See [`Channel::subject`]. Empty if the stream has no subjects.
+/// Computes [`Channel::subject`], which is empty if the stream has no subjects.
 fn subject_of(config: &StreamConfig) -> (Vec<u8>, bool) {
     let first = config.subjects.first().map_or("", String::as_str);
     let tokens = first.split('.');

@@ -1,6 +1,6 @@
-//! How clients register, show that they live, and leave. *Control path.*
+//! Client registration, liveness checks and closing. *Control path.*
 //!
-//! The sequence of its record is the number of a client.
+//! A client is identified by the sequence of its record in the log.
 
 use super::failures::Failed;
 use super::records::{self, WhenDurable};
@@ -21,10 +21,10 @@ const INVALID_CLOSE: &str = "stan: invalid close request";
 pub(super) const UNKNOWN_CLIENT: &str = "stan: unknown clientID";
 const NOT_REGISTERED: &str = "client has been replaced or is no longer registered";
 
-/// How long a client has to defend its id.
+/// How long a client has to respond to a heartbeat when another client claims its id.
 const CHALLENGE_WAIT: Duration = Duration::from_millis(500);
 
-/// What a client takes beside its texts.
+/// The memory accounted per client, in addition to its strings.
 const CLIENT_BYTES: usize = 512;
 
 #[derive(Debug, Default)]
@@ -41,10 +41,10 @@ pub(super) struct Client {
     /// Empty in protocol 0.
     connection: Vec<u8>,
     pub(super) members: BTreeSet<u64>,
-    /// Heartbeats in a row without an answer.
+    /// Number of consecutive unanswered heartbeats.
     pub(super) failures: u32,
     awaits_answer: bool,
-    /// The request of another client for its id, and the reply subject.
+    /// Another client's pending request for this id, with its reply subject.
     challenger: Option<Box<(ConnectRequest, Vec<u8>)>>,
 }
 
@@ -115,7 +115,8 @@ impl Adapter {
         self.refuse_connect(reply, refusal);
     }
 
-    /// Asks the holder of an id whether it lives.
+    /// Checks whether the current holder of an id is alive, before admitting a new client with that
+    /// id.
     fn challenge(&mut self, holder: Sequence, new: ConnectRequest, to: Vec<u8>, io: &mut Io<'_>) {
         let client = self.clients.all.get_mut(&holder).expect("it has the id");
         if client.challenger.is_some() {
@@ -128,7 +129,7 @@ impl Adapter {
         }
     }
 
-    /// Adds a client, in place of the one that has its id.
+    /// Registers a client, replacing any client with the same id.
     fn register(&mut self, request: ConnectRequest, reply: Vec<u8>, io: &mut Io<'_>) {
         if io.log.fault().is_some() {
             return self.refuse_connect(reply, NO_RESOURCES);
@@ -187,7 +188,7 @@ impl Adapter {
         self.answer(to, &answer);
     }
 
-    /// Ends a client, and closes its subscriptions. `reply` hears when that is durable.
+    /// Removes a client and closes its subscriptions. `reply` is answered once that is durable.
     pub(super) fn remove_client(&mut self, number: Sequence, reply: Option<Vec<u8>>) {
         let Some(client) = self.clients.all.remove(&number) else {
             return;
@@ -249,7 +250,8 @@ impl Adapter {
         self.clients.all.get_mut(&number).expect("it is registered")
     }
 
-    /// For the clients of the log. They get a whole interval to come back.
+    /// Starts heartbeats for the clients recovered from the log. They get a full interval to
+    /// reconnect.
     pub(super) fn begin_heartbeats(&mut self) {
         let at = self.time.now.after(self.options.heartbeat_interval);
         for number in self.clients.all.keys() {
@@ -279,7 +281,7 @@ impl Adapter {
         self.note_failures(number, 0);
     }
 
-    /// The timer of a client is due: for a heartbeat, or for its answer.
+    /// Handles a client's timer: either a heartbeat is due, or its response has timed out.
     pub(super) fn review_client(&mut self, number: Sequence, io: &mut Io<'_>) {
         let failures_max = self.options.heartbeat_failures_max;
         let client = self.client(number);
@@ -298,7 +300,7 @@ impl Adapter {
         }
     }
 
-    /// A heartbeat has ended.
+    /// Records the outcome of a heartbeat, and schedules the next.
     fn note_failures(&mut self, number: Sequence, failures: u32) {
         self.wake(Timer::Client(number), self.options.heartbeat_interval);
         let client = self.clients.all.get_mut(&number).expect("it is registered");

@@ -1,7 +1,8 @@
-//! Messages on their way from a consumer to its members, and acks on their way back. *Hot path.*
+//! Delivers messages from a consumer to its members, and passes their acks back. *Hot path.*
 //!
-//! A group has one pull at a time, for as many messages as its members have room for. A message
-//! whose ack wait is over makes room, and the consumer fills that with the same message.
+//! A group has one pull request outstanding at a time, sized to the free capacity of its members'
+//! windows. When a message's ack wait expires, it frees its slot, and the consumer redelivers the
+//! same message.
 
 use super::failures::Failed;
 use super::groups::ConsumerInfo;
@@ -19,44 +20,45 @@ use trunkline_jetstream::stream::{OutboundMessage, Publication, StreamEffect};
 use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
 
-/// What one pull asks for at most. The largest message is added to the bytes.
+/// Limits of one pull request. The maximum payload size is added to `PULL_BYTES`.
 const PULL_MESSAGES: u64 = 4096;
 const PULL_BYTES: usize = 2 << 20;
 const PULL_EXPIRES: Duration = Duration::from_secs(10);
-/// A pull whose end is so late was lost.
+/// A pull that has not ended this long after its expiry is considered lost.
 const PULL_GRACE: Duration = Duration::from_secs(2);
 
-/// The pause after a consumer has refused something.
+/// Backoff after a consumer has rejected a request.
 const REST: Duration = Duration::from_millis(250);
 
-/// The consumer must find an ack wait over before its message leaves the window.
+/// Added to the ack wait, so that the consumer sees it expire before the message leaves the window.
 const ACK_GRACE: Duration = Duration::from_millis(5);
 const EXPIRIES_A_SLICE: usize = 1024;
 
-/// How often it looks for absent members, at first and at last.
+/// Minimum and maximum interval for polling absent members.
 const LOOK_SOON: Duration = Duration::from_millis(10);
 const LOOK_LATE: Duration = Duration::from_millis(500);
 
-/// The traffic of a group with its consumer.
+/// The state of a group's traffic with its consumer.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
-    /// The number of its [`AdapterSubscription::Deliveries`], while a member is present.
+    /// The number of the group's [`AdapterSubscription::Deliveries`], while a member is present.
     inbox: Option<u32>,
     pull: Option<Pull>,
-    /// Doubles the bytes of its pulls, for messages from the time of a higher `max_payload`.
+    /// How often the byte limit of pulls is doubled, to fit messages stored under a higher
+    /// `max_payload`.
     doublings: u32,
     rests_until: Now,
     look_at: Now,
     look_after: Duration,
-    /// Not sent yet. The consumer hears the time of the highest one, for the case that a crash has
-    /// made it forget these deliveries.
+    /// Acks that have not been sent yet. The consumer is also sent the time of the highest one, in
+    /// case a crash made it forget these deliveries.
     acks: Vec<Sequence>,
     highest: (Sequence, u64),
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Pull {
-    /// The consumer says when a pull ends, unless exactly its bytes are used up.
+    /// Tracked because the consumer sends no status when a pull uses up its bytes exactly.
     bytes_left: u64,
     has_got_some: bool,
     lost_at: Now,
@@ -78,7 +80,7 @@ impl Flow {
 }
 
 impl Adapter {
-    /// Sends what a group has for its consumer and for its members, and plans its next look.
+    /// Sends a group's pending acks, deliveries and pull, and schedules its next timer.
     pub(super) fn serve_flow(&mut self, number: u64, io: &mut Io<'_>) {
         self.send_acks(number);
         let group = self.groups.get_mut(number);
@@ -139,7 +141,8 @@ impl Adapter {
         }));
     }
 
-    /// No member has the messages that are pending now, so they come first.
+    /// Subscribes to a group's deliveries. No member holds the currently pending messages, so they
+    /// are redelivered first.
     fn begin_flow(&mut self, number: u64) -> u32 {
         let own = &mut self.groups;
         while own.by_inbox.contains_key(&own.last_inbox) {
@@ -154,7 +157,7 @@ impl Adapter {
         inbox
     }
 
-    /// Ends the pull of a group of which no member is present.
+    /// Stops pulling for a group that has no member present.
     pub(super) fn end_idle_flow(&mut self, number: u64) {
         let group = self.groups.get_mut(number);
         if let Some(inbox) = group.flow.inbox.take_if(|_| !group.windows.has_present()) {
@@ -167,7 +170,7 @@ impl Adapter {
         }
     }
 
-    /// A pull and deliveries may have been lost with the leader of the channel.
+    /// Recovers from a change of the channel's leader, which may have lost a pull and deliveries.
     pub(super) fn resume_flow(&mut self, number: u64, info: &ConsumerInfo) {
         let group = self.groups.get_mut(number);
         let has_lost = group.flow.inbox.is_some() && info.num_ack_pending > group.windows.len();
@@ -200,7 +203,7 @@ impl Adapter {
         let channel = &mut self.channels.get_mut(group.channel).name;
         let delivery = Delivery {
             sequence: numbers.stream_sequence,
-            // It is lent, not copied.
+            // Borrow the name to avoid a copy. It is put back below.
             channel: std::mem::take(channel),
             reply: reply.map_or_else(String::new, |it| String::from_utf8_lossy(it.1).into()),
             data: message.payload.to_vec(),
@@ -214,7 +217,7 @@ impl Adapter {
         self.deliver(number, delivery.is_redelivered, io);
     }
 
-    /// Gives the messages that a group holds to its members, as far as these have room.
+    /// Sends the messages that a group holds to its members, as far as their windows allow.
     #[inline]
     fn deliver(&mut self, number: u64, is_redelivery: bool, io: &mut Io<'_>) {
         let (windows, unacked) = self.groups.windows(number);
@@ -224,7 +227,7 @@ impl Adapter {
             let Some((member, payload)) = next else {
                 return;
             };
-            // They would pile up at a client that does not read.
+            // Skip redeliveries to an unresponsive client, where they would pile up.
             if is_redelivery && member.is_failing && member.terms.group.is_empty() {
                 continue;
             }
@@ -238,7 +241,7 @@ impl Adapter {
         }
     }
 
-    /// Each status ends the pull.
+    /// Handles a status message from the consumer. Any status ends the pull.
     fn take_status(&mut self, number: u64, headers: &[u8]) {
         let first = headers.split(|byte| *byte == b'\r').next();
         let status = first.and_then(|it| str::from_utf8(it.strip_prefix(b"NATS/1.0 ")?).ok());
@@ -281,7 +284,8 @@ impl Adapter {
         };
         self.groups.touch(number);
         let group = self.groups.get_mut(number);
-        // An ack counts after the ack wait too, and for a delivery of an earlier adapter.
+        // An ack is forwarded even after the ack wait, and even for a delivery by an earlier
+        // adapter.
         if let Some(time) = group.windows.settle(ack.sequence) {
             group.flow.highest = group.flow.highest.max((ack.sequence, time));
         }
@@ -316,7 +320,7 @@ impl Adapter {
         }));
     }
 
-    /// For the message with this sequence and time.
+    /// The ack subject for the message with this sequence and time.
     pub(super) fn ack_subject(&self, number: u64, (sequence, time): (Sequence, u64)) -> Vec<u8> {
         let group = self.groups.get(number);
         let mut subject = Vec::with_capacity(128);
@@ -333,7 +337,7 @@ impl Adapter {
     }
 }
 
-/// A pull within the limits of a consumer, and its body.
+/// Builds a pull request within the consumer's limits. Returns its body and its state.
 fn pull_for(config: &ConsumerConfig, messages: u64, bytes: u64, now: Now) -> (Vec<u8>, Pull) {
     let within = |wanted: u64, limit: i64| match limit {
         ..=0 => wanted,

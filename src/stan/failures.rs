@@ -1,26 +1,26 @@
-//! The errors of NATS Streaming as failures for the monitor. *Control path.*
+//! NATS Streaming errors, as failures reported to the monitor. *Control path.*
 
 use super::Adapter;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 
-/// The work that has failed.
+/// The operation that failed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Failed {
     Connect,
     Publish,
-    /// A request to begin or to end a subscription.
+    /// A request to start or end a subscription.
     Subscription,
-    /// A ping or a close of a client that is not registered.
+    /// A ping or a close from an unregistered client.
     Registration,
     Heartbeats,
-    /// A ping or an ack, which gets no error.
+    /// A malformed ping or ack, which gets no error response.
     Decoding,
-    /// A stream has not answered a publish.
+    /// A stream did not acknowledge a publish.
     Storing,
 }
 
 impl Adapter {
-    /// Counts a failure. `error` may name a channel, so it is shown only after a login.
+    /// Counts a failure. `error` may name a channel, so it is shown only to authenticated users.
     #[cold]
     pub(super) fn count_failure(&mut self, failed: Failed, error: &str) {
         use Outcome::{Disconnected, RefusedPublish, RefusedRequest};
@@ -53,7 +53,7 @@ impl Adapter {
                 "the stream of the channel has not confirmed them",
             ),
         };
-        // Clients vanish, and some of them come back too late.
+        // These are expected: clients disappear, and some come back too late.
         let is_expected = matches!(failed, Failed::Registration | Failed::Heartbeats);
         let reason = Reason::new(outcome, name).expected_if(is_expected);
         let failure = Failure::new(reason, format!("NATS Streaming: {text}"));

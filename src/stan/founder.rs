@@ -1,5 +1,5 @@
-//! Creates the stream of the clients when no adapter serves: at the first start, and if it was
-//! deleted. Each server has a founder. *Control path.*
+//! Creates the clients stream when no adapter is serving: at the first start, and after it was
+//! deleted. Every server runs a founder. *Control path.*
 
 use super::calls::{NAME_IN_USE, outcome};
 use super::mapping::{CLIENTS_STREAM, clients_config};
@@ -12,16 +12,17 @@ use trunkline_jetstream::json;
 use trunkline_jetstream::stream::service::{Founder, FounderEffect};
 use trunkline_jetstream::stream::{OutboundMessage, Publication};
 
-/// How soon it looks for the adapter, at first and at last.
+/// Minimum and maximum interval for polling for the adapter.
 const LOOK_SOON: Duration = Duration::from_millis(2);
 const LOOK_LATE: Duration = Duration::from_millis(250);
 const LOOK_WHILE_SERVED: Duration = Duration::from_secs(1);
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// When the stream exists, and only its leader is missing.
+/// The retry interval when the stream exists but has no leader.
 const ASK_SELDOM: Duration = Duration::from_secs(5);
 
-/// The servers of a cluster start one after the other, so earlier refusals are usual.
+/// Errors are reported only after this time. The servers of a cluster start one by one, so earlier
+/// ones are normal.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 const READY: FounderEffect = FounderEffect::Notice("Streaming Server is ready");
@@ -31,7 +32,7 @@ pub(super) struct StreamFounder {
     inbox: String,
     look_at: Now,
     ask_at: Now,
-    /// [`Now::NEVER`] while an adapter serves.
+    /// Since when no adapter has been serving, or [`Now::NEVER`] while one is.
     missed_since: Now,
     is_served: bool,
 }

@@ -1,5 +1,5 @@
-//! A *group* is the members that share a consumer. It creates, changes and deletes the consumer,
-//! one step after the other. *Control path.*
+//! A *group* is the set of members that share a consumer. It creates, updates and deletes that
+//! consumer, one step at a time. *Control path.*
 
 use super::calls::{self, CONSUMER_NOT_FOUND, Failure, Outcome, Purpose, STREAM_NOT_FOUND};
 use super::channels::StreamInfo;
@@ -24,10 +24,10 @@ use trunkline_log::Sequence;
 #[derive(Debug, Default)]
 pub(super) struct Groups {
     all: BTreeMap<u64, Group>,
-    /// By channel and [`MemberOptions::key`].
+    /// Keyed by channel and [`MemberOptions::key`].
     by_key: BTreeMap<(u64, String), u64>,
     by_member: BTreeMap<u64, u64>,
-    /// By the number of their [`AdapterSubscription::Deliveries`].
+    /// Keyed by the number of the group's [`AdapterSubscription::Deliveries`].
     pub(super) by_inbox: BTreeMap<u32, u64>,
     pub(super) last_inbox: u32,
     due: VecDeque<u64>,
@@ -39,13 +39,13 @@ pub(super) struct Group {
     pub(super) channel: u64,
     key: Option<String>,
     pub(super) consumer: String,
-    /// `false` if it is known that there is none.
+    /// `false` if the consumer is known not to exist.
     may_have_consumer: bool,
-    /// Of the consumer. `None` until it is known.
+    /// The consumer's configuration, or `None` until it is known.
     pub(super) config: Option<Box<ConsumerConfig>>,
-    /// Whether it must ask for its consumer before it pulls again.
+    /// Whether the consumer must be verified before the next pull.
     pub(super) is_in_doubt: bool,
-    /// The first one is under way.
+    /// The queued steps. The first one is in progress.
     pub(super) steps: VecDeque<Step>,
     is_asking: bool,
     is_due: bool,
@@ -53,11 +53,11 @@ pub(super) struct Group {
     pub(super) flow: Flow,
 }
 
-/// The numbers are those of farewells.
+/// A step of a group. The numbers identify the `CloseReply` that waits for it.
 #[derive(Debug)]
 pub(super) enum Step {
     Join(Join),
-    /// Until the acks so far are durable.
+    /// Waits until the acks sent so far are durable.
     AwaitAcks(u64),
     Delete(u64),
 }
@@ -66,7 +66,7 @@ pub(super) enum Step {
 pub(super) struct Join {
     member: u64,
     reply: Vec<u8>,
-    /// Where a new consumer begins.
+    /// The start position, if a new consumer is created.
     start: Start,
 }
 
@@ -74,18 +74,19 @@ pub(super) struct Join {
 enum Start {
     By(DeliverPolicy),
     Time(Time),
-    /// A sequence past the end means the next message, so the end must be known first.
+    /// A requested sequence. One past the end means the next message, so the end must be queried
+    /// first.
     Wanted(Sequence),
     Sequence(Sequence),
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum GroupCall {
-    /// Belongs to no step.
+    /// Checks that the consumer still exists. Not part of any step.
     Verify,
     Find,
     End,
-    /// Creates the consumer, or changes it.
+    /// Creates or updates the consumer.
     Put,
     AwaitAcks,
     Delete,
@@ -130,7 +131,7 @@ impl Group {
         (self.steps.iter()).any(|step| matches!(step, Step::Join(join) if is_waiting(join)))
     }
 
-    /// The terms of the member that the first step lets join.
+    /// The options of the member that is joining in the current step.
     fn joining(&self) -> Option<&MemberOptions> {
         match self.steps.front()? {
             Step::Join(join) => Some(&self.windows.members().get(&join.member)?.terms),
@@ -186,7 +187,7 @@ impl Groups {
         (member, messages)
     }
 
-    /// The windows of a group, and what they share with those of the others.
+    /// A group's windows, and the byte accounting that all groups share.
     #[inline]
     pub(super) fn windows(&mut self, number: u64) -> (&mut Windows, &mut Unacked) {
         let group = self.all.get_mut(&number).expect("it is in use");
@@ -205,7 +206,7 @@ impl Groups {
         }
     }
 
-    /// Its consumer may have lost its pull, or be gone.
+    /// Marks a group for verification, because its consumer may have lost its pull or be gone.
     pub(super) fn doubt(&mut self, number: u64) {
         self.get_mut(number).is_in_doubt = true;
         self.touch(number);
@@ -217,7 +218,7 @@ impl Groups {
             by_key,
             by_member,
             by_inbox,
-            // It may name groups that have gone.
+            // No invariants to check: `due` may refer to groups that are gone.
             due: _,
             last_inbox: _,
             unacked: _,
@@ -238,7 +239,8 @@ impl Groups {
 }
 
 impl Adapter {
-    /// The group for a member with these terms. `restored` is the consumer in its record.
+    /// Finds or creates the group for a member with the options `of`. `restored` is the consumer
+    /// name from the member's record.
     pub(super) fn group_for(
         &mut self,
         channel: u64,
@@ -282,7 +284,7 @@ impl Adapter {
         self.channels.touch(group.channel);
     }
 
-    /// Goes on with the groups to which something has happened.
+    /// Advances one slice of the groups that are due.
     pub(super) fn serve_groups(&mut self, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
         while let Some(number) = self.groups.due.pop_front() {
@@ -304,7 +306,7 @@ impl Adapter {
         Rest::Idle
     }
 
-    /// Begins the next step, or completes it if it needs no answer.
+    /// Starts the next step, or completes it immediately if it needs no request.
     fn take_step(&mut self, number: u64, io: &mut Io<'_>) {
         let group = self.groups.get(number);
         let is_open = self.channels.get(group.channel).is_open();
@@ -472,7 +474,7 @@ impl Adapter {
         self.refuse_subscription(join.reply, error);
     }
 
-    /// Refuses the members that wait to join, except one whose request is under way.
+    /// Rejects the members that wait to join, except one whose request is in flight.
     pub(super) fn refuse_joins(&mut self, number: u64, error: &str) {
         let group = self.groups.get_mut(number);
         let kept = group.steps.len().min(group.is_asking.into());
@@ -487,8 +489,8 @@ impl Adapter {
         self.groups.touch(number);
     }
 
-    /// The consumer does not exist. The protocol cannot end a subscription, so its clients are
-    /// closed: their next ping tells them.
+    /// Handles a consumer that no longer exists. The protocol has no way to cancel a subscription,
+    /// so the members' clients are closed, which they discover on their next ping.
     pub(super) fn lose_consumer(&mut self, number: u64) {
         let group = self.groups.get_mut(number);
         group.config = None;
@@ -513,7 +515,7 @@ impl Adapter {
     }
 }
 
-/// The configuration with the terms of a new member, if they change it.
+/// Returns `config` with a new member's options applied, or `None` if that changes nothing.
 fn with_terms(config: &ConsumerConfig, terms: &MemberOptions) -> Option<ConsumerConfig> {
     let mut new = config.clone();
     (terms.identity()).apply_terms(&mut new, terms.window, terms.wait());

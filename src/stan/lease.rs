@@ -1,22 +1,23 @@
-//! Keeps a deposed leader from acting. *Hot path.*
+//! A leader lease that keeps a deposed leader from acting. *Hot path.*
 //!
-//! A server that was frozen finds the requests of that time on its routes, before it hears that
-//! another one has served them. So the adapter of a replicated stream sends nothing unless its
-//! group has lately confirmed that it leads.
+//! A server that was frozen finds the requests from that period on its routes before it learns that
+//! another server has served them. The adapter of a replicated stream therefore sends nothing
+//! unless its Raft group has recently confirmed its leadership.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_log::Position;
 
-/// A third of the time after which a silent leader is replaced.
+/// The lease duration: a third of the time after which a silent leader is replaced.
 const TERM: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Lease {
-    /// [`Now::NEVER`] without replicas.
+    /// When the lease expires, or [`Now::NEVER`] if the stream is not replicated.
     until: Now,
-    /// How many effects have left, and how many may do so also after the end of the lease.
+    /// Number of effects released. The first `confirmed` effects may be released even after the
+    /// lease has expired.
     sent: usize,
     confirmed: usize,
     question: Option<Question>,
@@ -26,12 +27,13 @@ pub(super) struct Lease {
 struct Question {
     position: Position,
     asked_at: Now,
-    /// All effects before it.
+    /// Number of effects produced before this confirmation was requested.
     effects: usize,
 }
 
 impl Lease {
-    /// Takes a confirmation, and asks for the next one in time. So many effects are `waiting`.
+    /// Processes a confirmation, and requests the next one in time. `waiting` is the number of
+    /// pending effects.
     #[inline]
     pub(super) fn review(&mut self, log: &mut ServiceLog<'_>, now: Now, waiting: usize) {
         if !log.is_replicated() {
@@ -56,7 +58,8 @@ impl Lease {
         }
     }
 
-    /// Whether the next want may leave. Then it must.
+    /// Whether the next effect may be released. If so, it is counted, and the caller must release
+    /// it.
     #[inline]
     pub(super) fn lets_pass(&mut self, now: Now) -> bool {
         let passes = now < self.until || self.sent < self.confirmed;

@@ -1,34 +1,35 @@
-//! NATS Streaming, as a service on a stream, sans-IO.
+//! NATS Streaming, implemented as a sans-IO service on a stream.
 //!
-//! The *adapter* serves the clients of NATS Streaming from streams and consumers. It is a part of
-//! the stream [`mapping::CLIENTS_STREAM`], and runs where that stream leads (docs/decisions/0028).
-//! It reaches channels as any client of JetStream does, so they may be on any shard or server.
+//! The *adapter* serves NATS Streaming clients from streams and consumers. It is part of the stream
+//! [`mapping::CLIENTS_STREAM`], and runs on that stream's leader (docs/decisions/0028). It accesses
+//! channels like any JetStream client, so they may be on any shard or server.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
 //! | `service` | the registration with JetStream; starts and stops the adapter |
 //! | `protocol` | the messages of NATS Streaming |
-//! | `mapping` | channels as streams, and subscriptions as consumers |
-//! | `subjects` | where the adapter listens, and where it may send |
-//! | `founder` | creates the stream of the clients |
-//! | `records` | what the log has of clients and subscriptions, and the start from it |
+//! | `mapping` | maps channels to streams, and subscriptions to consumers |
+//! | `subjects` | the subjects that the adapter subscribes to, and those it may send to |
+//! | `founder` | creates the clients stream |
+//! | `records` | the log records of clients and subscriptions, and recovery from them |
 //! | `clients` | connects, pings, heartbeats and closes |
 //! | `channels` | finds, creates and deletes the streams of channels |
-//! | `publishing` | messages on their way into a channel |
-//! | `subscribing` | requests to begin and to end subscriptions |
+//! | `publishing` | publishes messages to a channel |
+//! | `subscribing` | requests to start and end subscriptions |
 //! | `groups` | the consumer of a subscription or a queue group |
 //! | `delivering` | pulls, deliveries and acks |
-//! | `windows` | which member of a group gets a message |
-//! | `unacked` | the bytes that each client has got and has not acknowledged |
-//! | `calls` | requests to the JetStream API, repeated until they are answered |
+//! | `windows` | chooses the member of a group that gets a message |
+//! | `unacked` | each client's unacknowledged bytes |
+//! | `calls` | JetStream API requests, retried until they are answered |
 //! | `lease` | keeps a deposed leader from acting |
 //! | `failures` | errors, as the monitor counts them |
-//! | `timers`, `report` | what is due; what the monitor shows |
+//! | `timers`, `report` | timers; data for the monitor |
 //!
 //! Invariants
-//! - No change of a client or a subscription is confirmed before it is durable.
-//! - The adapter holds nothing whose loss loses a message. Consumers know what is pending.
-//! - No number is used twice, so a late answer or timer finds nothing.
+//! - No change to a client or a subscription is confirmed before it is durable.
+//! - Losing the adapter's in-memory state never loses a message, because the consumers track what
+//!   is pending.
+//! - Numbers are never reused, so a late response or timer finds nothing.
 //!
 //! The other parts of NATS Streaming
 //!
@@ -37,9 +38,9 @@
 //! | `configuration::config::streaming` | options | they are read with all others |
 //! | `jetstream::config::channel` | the mark of a channel | it changes two limits of a stream |
 //! | `jetstream::consumer::bulk` | acks for many messages | they change a consumer's progress |
-//! | `server::monitor` | the pages `/streaming` | they ask all shards |
+//! | `server::monitor` | the pages `/streaming` | they query all shards |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker, not a public API: any release may change it.
 #![forbid(unsafe_code)]
 
 mod calls;
@@ -89,13 +90,14 @@ use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_jetstream::stream::{OutboundMessage, Publication, Rest, StreamEffect};
 use trunkline_log::Sequence;
 
-/// Bytes of a name, an id or an inbox.
+/// Maximum length of a name, an id or an inbox.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// JetStream's text for a full disk, or for no memory.
+/// JetStream's error message for a full disk or exhausted memory.
 const NO_RESOURCES: &str = "insufficient resources";
 
-/// How long another server with the same cluster id has to answer, and when it is asked again.
+/// How long to wait for another server with the same cluster id to respond. `PROBE_AGAIN` is the
+/// retry interval if one does.
 const PROBE_WAIT: Duration = Duration::from_millis(250);
 const PROBE_AGAIN: Duration = Duration::from_secs(1);
 
@@ -106,9 +108,9 @@ pub struct Adapter {
     stage: Stage,
     random: Secrets,
     payload_max: usize,
-    /// Of one client.
+    /// The limit on unacknowledged bytes per client.
     unacked_bytes_max: usize,
-    /// Of the present call.
+    /// The time of the current call.
     time: Moment,
     last_number: u64,
     records: Records,
@@ -121,7 +123,7 @@ pub struct Adapter {
     timers: Timers,
     counts: Counts,
     failures: Failures,
-    /// About the memory of its clients, channels and subscriptions.
+    /// Estimated memory used by clients, channels and subscriptions.
     bytes: u64,
     effects: VecDeque<StreamEffect>,
     lease: Lease,
@@ -129,16 +131,16 @@ pub struct Adapter {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// It reads its records from this one on.
+    /// Recovering the records from this sequence on.
     Loading(Sequence),
-    /// It has asked whether another server has its cluster id.
+    /// Waiting to see whether another server has the same cluster id.
     Probing,
-    /// One has.
+    /// Another server has the cluster id, so this adapter does not serve.
     Yielding,
     Serving,
 }
 
-/// What the adapter may use during a call.
+/// The context available to the adapter during a call.
 pub struct Io<'a> {
     pub log: ServiceLog<'a>,
     pub clients: &'a mut dyn Interest,
@@ -154,7 +156,7 @@ impl std::fmt::Debug for Io<'_> {
 }
 
 impl Adapter {
-    /// `created` is the time of its stream. `None` if the server has no NATS Streaming.
+    /// `created` is the stream's creation time. Returns `None` if NATS Streaming is not configured.
     pub fn new(
         server: &trunkline_jetstream::api::Server,
         created: i64,
@@ -189,12 +191,12 @@ impl Adapter {
         })
     }
 
-    /// Follows a reload of `max_pending`.
+    /// Applies a reloaded `max_pending`.
     pub fn set_max_pending(&mut self, bytes: usize) {
         self.unacked_bytes_max = unacked::bytes_max(bytes);
     }
 
-    /// Follows a reload.
+    /// Applies reloaded options.
     pub fn set_options(&mut self, options: &Arc<Streaming>) {
         if !Arc::ptr_eq(&self.options, options) {
             let old = std::mem::replace(&mut self.options, Arc::clone(options));
@@ -204,7 +206,7 @@ impl Adapter {
         }
     }
 
-    /// Takes what one of its subscriptions has got. It must run then.
+    /// Handles a message on one of the adapter's subscriptions. The adapter must run afterwards.
     fn take(
         &mut self,
         subscription: AdapterSubscription,
@@ -242,7 +244,7 @@ impl Adapter {
         }
     }
 
-    /// Does one slice of the work that is left.
+    /// Runs one slice of the pending work.
     pub fn run(&mut self, io: &mut Io<'_>) -> Rest {
         self.time = io.time;
         let rest = self.run_slice(io);
@@ -290,7 +292,7 @@ impl Adapter {
         }
     }
 
-    /// Begins to serve, unless another server answers for the cluster id.
+    /// Starts serving, unless another server responds for the cluster id.
     fn probe(&mut self, io: &mut Io<'_>) {
         self.listen(AdapterSubscription::Inbox);
         let discover = self.subjects.pattern(AdapterSubscription::Connects);
@@ -324,7 +326,8 @@ impl Adapter {
         self.begin_heartbeats();
     }
 
-    /// Returns what is left to do for its host: the end of its subscriptions.
+    /// Stops the adapter, and returns the remaining effects for its host, which end its
+    /// subscriptions.
     pub fn end(mut self) -> VecDeque<StreamEffect> {
         self.effects
             .retain(|effect| !matches!(effect, StreamEffect::Send(_)));
@@ -343,12 +346,12 @@ impl Adapter {
         passes.then(|| self.effects.pop_front())?
     }
 
-    /// When [`Adapter::run`] has something to do, if no event comes first.
+    /// The deadline for the next [`Adapter::run`], unless an event arrives first.
     pub fn next_time(&self) -> Now {
         self.timers.next_time()
     }
 
-    /// About the memory that it takes, without publishes.
+    /// Estimated memory use, excluding publishes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -368,7 +371,7 @@ impl Adapter {
             .push_back(StreamEffect::Listen(subscription.for_host(), pattern));
     }
 
-    /// The reply subject of a request. Empty if the adapter must not send there.
+    /// A request's reply subject, or an empty one if the adapter must not send to it.
     fn reply_of(&self, message: &Publication<'_>) -> Vec<u8> {
         if self.subjects.may_send_to(message.reply) {
             message.reply.to_vec()
@@ -377,7 +380,7 @@ impl Adapter {
         }
     }
 
-    /// Sends to a subject that was checked, unless that is empty.
+    /// Sends to a subject that has already been validated. Does nothing if it is empty.
     fn send(&mut self, to: Vec<u8>, payload: Vec<u8>) {
         if !to.is_empty() {
             self.effects.push_back(StreamEffect::Send(OutboundMessage {
@@ -392,12 +395,13 @@ impl Adapter {
         self.send(to, answer.encode_to_vec());
     }
 
-    /// `what` is the rest of a sentence about its stream.
+    /// Logs a warning. `what` is worded to follow the stream's name.
     fn warn(&mut self, what: String) {
         self.effects.push_back(StreamEffect::Warn(what));
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the adapter's components are inconsistent. The simulators call this after each
+    /// step.
     pub fn check_invariants(&self) {
         let Adapter {
             clients,
@@ -405,12 +409,13 @@ impl Adapter {
             groups,
             calls,
             last_number,
-            // Their entries are found by numbers, and a number that has gone finds nothing.
+            // No invariants to check: entries are looked up by number, and a stale number finds
+            // nothing.
             records: _,
             publishes: _,
             departures: _,
             timers: _,
-            // Settings, figures and outputs.
+            // Settings, statistics and outputs.
             options: _,
             subjects: _,
             stage: _,

@@ -1,4 +1,4 @@
-//! Channels as streams, and subscriptions as consumers: their names and configurations.
+//! Maps channels to streams, and subscriptions to consumers: their names and configurations.
 
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
@@ -11,35 +11,35 @@ use trunkline_jetstream::json::Nanos;
 
 pub use trunkline_jetstream::config::channel::{CHANNEL_KEY, channel_of, is_channel};
 
-/// The stream whose messages are the clients and their subscriptions.
+/// The stream that stores the clients and their subscriptions.
 pub const CLIENTS_STREAM: &str = "$STAN_clients";
 
-/// The limits that the configuration had when they were last applied. While they stay the same, a
-/// start leaves a user's changes to the stream alone.
+/// Metadata key for the configured limits that were last applied. While they are unchanged, startup
+/// preserves a user's edits to the stream.
 const LIMITS_KEY: &str = "stan.limits";
-/// The same for its replicas.
+/// Like `LIMITS_KEY`, for the replica count.
 const REPLICAS_KEY: &str = "stan.replicas";
 
-/// In the metadata of a consumer: the parts of its [`Identity`] that are not empty.
+/// Consumer metadata keys for the non-empty parts of an [`Identity`].
 pub const CLIENT_KEY: &str = "stan.client";
 pub const DURABLE_KEY: &str = "stan.durable";
 pub const GROUP_KEY: &str = "stan.group";
 
-/// The header with the reply subject of a message, which few programs set.
+/// The header that stores a message's reply subject, which few programs set.
 pub const REPLY_HEADER: &str = "Stan-Reply";
 
-/// What a stream counts for a message beside its subject, headers and payload.
+/// The bytes that a stream accounts per message, in addition to its subject, headers and payload.
 const MESSAGE_OVERHEAD: usize = 34;
-/// No message is larger, whatever `max_payload` is.
+/// An upper bound on the message size, regardless of `max_payload`.
 const PAYLOAD_MAX: u64 = 65 << 20;
 
-/// Longer names end in a hash.
+/// Longer names are truncated, and suffixed with a hash.
 const NAME_BYTES_MAX: usize = 200;
 
-/// Tells which subscriptions share a consumer.
+/// Determines which subscriptions share a consumer.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity<'a> {
-    /// It counts only without a group.
+    /// Relevant only without a group.
     pub client: &'a str,
     pub durable: &'a str,
     pub group: &'a str,
@@ -88,8 +88,8 @@ fn common_config(options: &Streaming) -> StreamConfig {
     }
 }
 
-/// Gives a stream the configured replicas, and a channel its limits, if they are not the ones
-/// that it got last. Returns whether that has changed it.
+/// Applies the configured replica count to a stream, and the limits to a channel, if they differ
+/// from those last applied. Returns whether `config` changed.
 pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bool {
     let limits = channel_of(config).map(|channel| options.limits_of(channel));
     let mut is_new = |key: &str, value: String| {
@@ -110,7 +110,8 @@ pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bo
         let limit = |max: u64| i64::try_from(max).ok().filter(|it| *it > 0).unwrap_or(-1);
         config.max_msgs = limit(limits.max_msgs);
         config.max_bytes = limit(limits.max_bytes);
-        // The stream would acknowledge a larger message, and remove it with all others.
+        // Cap the message size: the stream would acknowledge a message above `max_bytes`, and then
+        // remove it along with all others.
         let overhead = MESSAGE_OVERHEAD + config.subjects.first().map_or(0, String::len);
         let size = limits.max_bytes.saturating_sub(overhead as u64).max(1);
         config.max_msg_size = match limits.max_bytes {
@@ -129,7 +130,7 @@ pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bo
 }
 
 impl Identity<'_> {
-    /// The name of its consumer. `None` unless it is durable.
+    /// The name of the consumer, or `None` unless the subscription is durable.
     pub fn consumer_name(&self) -> Option<String> {
         let client = escaped(self.client);
         let durable = escaped(self.durable);
@@ -139,7 +140,7 @@ impl Identity<'_> {
         })
     }
 
-    /// The configuration of a new consumer of this name, which begins with the first message.
+    /// The configuration of a new consumer called `name`, which starts at the first message.
     pub fn consumer_config(&self, name: &str, window: u32, ack_wait: Duration) -> ConsumerConfig {
         let client = if self.group.is_empty() {
             self.client
@@ -163,7 +164,7 @@ impl Identity<'_> {
             ..ConsumerConfig::default()
         };
         match self.durable {
-            // Removes it if a crash has kept the server from doing so.
+            // Cleans up the consumer if a crash keeps the server from deleting it.
             "" => config.inactive_threshold = Nanos::from_secs(3600),
             _ => config.durable = name.to_owned(),
         }
@@ -171,7 +172,8 @@ impl Identity<'_> {
         config
     }
 
-    /// The members of a group have a window each, which their consumer does not know.
+    /// Applies a member's window and ack wait. In a group, each member has its own window, which
+    /// the consumer does not enforce.
     pub(super) fn apply_terms(&self, config: &mut ConsumerConfig, window: u32, wait: Duration) {
         config.ack_wait = nanos(wait);
         if self.group.is_empty() {
@@ -184,7 +186,8 @@ fn nanos(duration: Duration) -> Nanos {
     Nanos(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
 }
 
-/// Only ASCII that the names of streams and consumers may have, without `~`.
+/// Percent-encodes `text` to the ASCII characters allowed in stream and consumer names, excluding
+/// `~`.
 fn escaped(text: &str) -> String {
     let mut name = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -201,7 +204,8 @@ fn shortened(mut name: String) -> String {
     if name.len() > NAME_BYTES_MAX {
         let hash = HEXLOWER.encode(&Sha256::digest(&name)[..16]);
         name.truncate(NAME_BYTES_MAX - hash.len());
-        // No shorter name has this length.
+        // The result is one byte longer than any name that is not shortened, so they cannot
+        // collide.
         name = format!("{name}~{hash}");
     }
     name

@@ -1,5 +1,5 @@
 //! The messages of NATS Streaming: protobuf in the payloads of NATS messages. Fields that no
-//! program uses are left out. An empty `error` means success. *Hot path* of such clients.
+//! program uses are omitted. An empty `error` means success. *Hot path* of such clients.
 
 pub use prost::Message;
 
@@ -20,7 +20,7 @@ pub struct ConnectRequest {
     pub ping_max_out: i32,
 }
 
-/// Names the subjects of all further requests.
+/// The response to a connect request, which names the subjects for all further requests.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ConnectResponse {
     #[prost(string, tag = "1")]
@@ -57,7 +57,7 @@ pub struct CloseRequest {
     pub client_id: String,
 }
 
-/// The answer to a [`Ping`] or a [`CloseRequest`].
+/// The response to a [`Ping`] or a [`CloseRequest`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Outcome {
     #[prost(string, tag = "1")]
@@ -115,7 +115,7 @@ pub struct SubscriptionRequest {
     pub start_time_delta: i64,
 }
 
-/// Also the answer to an [`UnsubscribeRequest`].
+/// The response to a `SubscriptionRequest` or an [`UnsubscribeRequest`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SubscriptionResponse {
     #[prost(string, tag = "2")]
@@ -124,7 +124,7 @@ pub struct SubscriptionResponse {
     pub error: String,
 }
 
-/// Also the request to close a subscription.
+/// A request to unsubscribe, or to close a subscription.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct UnsubscribeRequest {
     #[prost(string, tag = "1")]
@@ -155,14 +155,14 @@ pub struct Delivery {
     pub redelivery_count: u32,
 }
 
-/// Its field 1, the channel, says no more than the ack inbox.
+/// The ack of a delivery. Field 1, the channel, is omitted because the ack inbox implies it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Ack {
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
 }
 
-/// Where a subscription begins.
+/// The start positions of a subscription.
 pub mod start {
     pub const NEW_ONLY: i32 = 0;
     pub const LAST_RECEIVED: i32 = 1;

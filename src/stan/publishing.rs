@@ -1,8 +1,8 @@
-//! Messages on their way into a channel. *Hot path.*
+//! Publishes clients' messages to a channel's stream. *Hot path.*
 //!
 //! Invariants
-//! - The messages of a channel reach its stream in the order in which they came.
-//! - A publisher gets no ack but that of the stream. No message is sent twice.
+//! - A channel's messages reach its stream in arrival order.
+//! - A publisher's ack always comes from the stream. No message is sent twice.
 
 use super::calls::{self, PATIENCE};
 use super::channels::TOO_MANY_CHANNELS;
@@ -23,29 +23,30 @@ use trunkline_protocols::protocol::{headers, sender};
 const INVALID: &str = "stan: invalid publish request";
 const NO_SUBJECTS: &str = "the stream of the channel has no subjects";
 
-/// Publishers are paused long before so many bytes wait.
+/// Hard limit on the bytes of pending publishes. Backpressure pauses publishers long before it is
+/// reached.
 const WAITING_BYTES_MAX: u64 = 128 << 20;
-/// What a publish takes while it waits, beside its own bytes.
+/// The memory accounted per pending publish, in addition to its own bytes.
 const PUBLISH_BYTES: usize = 192;
 
-/// The buffers of a larger publish are freed.
+/// The buffers of a larger publish are freed instead of reused.
 const REUSED_BYTES_MAX: usize = 64 << 10;
 
-/// Libraries wait so long for an ack.
+/// How long client libraries wait for an ack.
 const ACK_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Publishes {
-    /// Those that are sent to their streams, oldest first.
+    /// The publishes that were sent to their streams, oldest first.
     sent: BTreeMap<u64, Receipt>,
-    /// Of these, and of the unsent ones of all channels.
+    /// Total size of `sent`, and of the unsent publishes of all channels.
     bytes: u64,
-    /// Of the last publish: its reply subject, which is checked, and its buffers.
+    /// The last publish's validated reply subject. `last` keeps its buffers for reuse.
     last_reply: Vec<u8>,
     last: Publish,
 }
 
-/// What the answer to a publish needs.
+/// The data needed to acknowledge a publish.
 #[derive(Debug)]
 struct Receipt {
     to: Vec<u8>,
@@ -54,7 +55,7 @@ struct Receipt {
     came_at: Now,
 }
 
-/// A publish that waits for the stream of its channel.
+/// A publish that waits for its channel's stream.
 #[derive(Debug)]
 pub(super) struct Unsent {
     receipt: Receipt,
@@ -63,7 +64,7 @@ pub(super) struct Unsent {
 }
 
 impl Adapter {
-    /// Bytes of the publishes without an answer.
+    /// Total size of the unacknowledged publishes.
     pub fn waiting_bytes(&self) -> u64 {
         self.publishes.bytes
     }
@@ -93,7 +94,7 @@ impl Adapter {
     ) {
         let guid = std::mem::take(&mut publish.guid);
         let known = self.channels.find(&publish.channel);
-        // Otherwise the permission for one channel would open all.
+        // The subject must name the same channel, or permission for one channel would grant all.
         let named = message
             .subject
             .as_bytes()
@@ -141,7 +142,7 @@ impl Adapter {
         }
     }
 
-    /// Whether the stream of a channel takes messages now. Between two leaders it does not.
+    /// Whether a channel's stream currently accepts messages. It does not while between leaders.
     fn is_heard(&mut self, number: u64, io: &mut Io<'_>) -> bool {
         let channel = self.channels.get_mut(number);
         let is_heard = channel.is_open()
@@ -172,7 +173,7 @@ impl Adapter {
         }));
     }
 
-    /// Sends one slice of what has waited for a channel. Returns whether that must wait on.
+    /// Sends one slice of a channel's waiting publishes. Returns `true` if they must keep waiting.
     pub(super) fn send_unsent(&mut self, number: u64, io: &mut Io<'_>) -> bool {
         let channel = self.channels.get(number);
         if channel.unsent.is_empty() {
@@ -206,7 +207,7 @@ impl Adapter {
         false
     }
 
-    /// Refuses the publishes that have waited for a channel since before a time.
+    /// Rejects a channel's waiting publishes that arrived before `before`.
     pub(super) fn refuse_unsent(&mut self, number: u64, before: Now, error: &str) {
         let all = &mut self.channels.get_mut(number).unsent;
         let old = all.partition_point(|it| it.receipt.came_at < before);
@@ -216,20 +217,21 @@ impl Adapter {
         }
     }
 
-    /// Passes the answer of a stream on.
+    /// Forwards a stream's ack or error to the publisher.
     pub(super) fn take_stored(&mut self, number: u64, answer: &Publication<'_>) {
         let error = if answer.payload.starts_with(br#"{"stream":"#) {
             String::new()
         } else {
             match calls::outcome(answer) {
                 Err(failure) if failure.code != 0 || !answer.headers.is_empty() => failure.text,
-                // A subscriber of the subject has answered. The stream will do so too.
+                // Some other subscriber of the subject responded. The stream's response will
+                // follow.
                 _ => return,
             }
         };
         if let Some(receipt) = self.publishes.sent.remove(&number) {
             self.publishes.bytes -= receipt.bytes;
-            // No failure: JetStream has counted its own refusal.
+            // No failure is counted here, because JetStream has counted its own rejection.
             self.answer(
                 receipt.to,
                 &PublishAck {
@@ -240,7 +242,8 @@ impl Adapter {
         }
     }
 
-    /// Whether these are stored is not known, so their publishers get no answer.
+    /// Drops the publishes that have timed out. Whether they were stored is unknown, so their
+    /// publishers get no response.
     pub(super) fn forget_old_publishes(&mut self) {
         while let Some(oldest) = self.publishes.sent.first_entry() {
             let ends_at = oldest.get().came_at.after(ACK_WAIT);
@@ -259,7 +262,7 @@ impl Adapter {
     }
 }
 
-/// The headers of a stored message: its reply subject, and the sender of its request.
+/// The headers of a stored message: its reply subject, and the sender of the publish request.
 fn stored_headers(reply: &str, of_request: &[u8]) -> String {
     let mut lines = String::new();
     if !reply.is_empty() {

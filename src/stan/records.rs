@@ -1,4 +1,4 @@
-//! What the log has of clients and subscriptions: one message of JSON for each. *Control path.*
+//! The log records of clients and subscriptions: one JSON message each. *Control path.*
 
 use super::subscribing::MemberOptions;
 use super::{Adapter, Io, Stage};
@@ -24,31 +24,31 @@ struct ClientRecord {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SubscriptionRecord {
-    /// The sequence of its client's record.
+    /// The sequence of the client's record.
     pub(super) client: Sequence,
-    /// The end of its ack inbox.
+    /// The member's id, which is the suffix of its ack inbox.
     pub(super) member: u64,
     pub(super) consumer: String,
     pub(super) terms: MemberOptions,
 }
 
-/// What happens when the changes before it are durable.
+/// An action that is deferred until all earlier changes are durable.
 #[derive(Debug)]
 pub(super) enum WhenDurable {
-    /// The subject, and the payload.
+    /// Sends a response, given as subject and payload.
     Answer(Vec<u8>, Vec<u8>),
-    /// This member gets its first messages.
+    /// Starts deliveries to this member.
     Start(u64),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Records {
-    /// The index of an old record may have to be read first.
+    /// Records to remove. Queued, because an old record's index may have to be read first.
     removals: VecDeque<Sequence>,
-    /// Effects whose changes are not all in the log yet.
+    /// Actions whose changes are not all in the log yet.
     unplaced: Vec<WhenDurable>,
     placed: VecDeque<(Position, WhenDurable)>,
-    /// Whether a removal waits for a read.
+    /// Whether a removal waits for a disk read.
     is_reading: bool,
 }
 
@@ -93,12 +93,12 @@ fn append(subject: &[u8], record: &impl Serialize, io: &mut Io<'_>) -> Sequence 
 }
 
 impl Adapter {
-    /// Whether something waits until the log is durable.
+    /// Whether anything is waiting for the log to become durable.
     pub fn awaits_log(&self) -> bool {
         !self.records.placed.is_empty() || self.lease.awaits_log()
     }
 
-    /// Reads one slice of the records.
+    /// Recovers one slice of the records.
     pub(super) fn load_some(&mut self, mut from: Sequence, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
         while !io.log.meter.has_reached(slice) {
@@ -134,7 +134,7 @@ impl Adapter {
         }
     }
 
-    /// Removes one slice of the records that have ended, and carries out what is durable.
+    /// Removes one slice of the ended records, and executes the actions whose changes are durable.
     pub(super) fn confirm_some(&mut self, io: &mut Io<'_>) -> Rest {
         let own = &mut self.records;
         let slice = io.log.slice();

@@ -1,14 +1,14 @@
-//! What only the adapter knows of clients and subscriptions, for the monitor.
+//! Data for the monitor about clients and subscriptions, which only the adapter has.
 
 use super::Adapter;
 use super::subjects::ACK;
 use std::ops::Bound;
 
-/// Totals since the adapter has begun to serve here.
+/// Totals since the adapter started serving on this server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub clients: u64,
-    /// Without durables that are offline.
+    /// Excludes offline durable subscriptions.
     pub subscriptions: u64,
     pub in_msgs: u64,
     pub in_bytes: u64,
@@ -29,13 +29,13 @@ pub struct SubscriptionReport {
     pub consumer: String,
     pub inbox: String,
     pub ack_inbox: String,
-    /// Each of these two may be empty.
+    /// `durable` and `group` may each be empty.
     pub durable: String,
     pub group: String,
     pub max_in_flight: u32,
     /// In seconds.
     pub ack_wait: u32,
-    /// 0 if it has got nothing from this adapter.
+    /// 0 if this adapter has sent the subscription nothing.
     pub last_sent: u64,
     pub pending: u32,
 }
@@ -49,7 +49,7 @@ impl Adapter {
         }
     }
 
-    /// The first `max` clients whose ids come after `after`.
+    /// The first `max` clients whose ids sort after `after`.
     pub fn clients_after(&self, after: &str, max: usize) -> Vec<ClientReport> {
         let later =
             (self.clients.by_id).range::<str, _>((Bound::Excluded(after), Bound::Unbounded));

@@ -1,4 +1,4 @@
-//! Runs the adapter as the service of the stream of the clients. *Hot path* of these clients.
+//! Runs the adapter as the service of the clients stream. *Hot path* of these clients.
 
 use super::founder::StreamFounder;
 use super::mapping::CLIENTS_STREAM;
@@ -48,9 +48,9 @@ pub fn adapter_in(jetstream: &JetStreamAccount) -> Option<&Adapter> {
 
 #[derive(Debug, Default)]
 struct StanService {
-    /// `None` unless the stream serves, in the account that NATS Streaming is configured for.
+    /// `None` unless the stream is serving, and is in the account configured for NATS Streaming.
     adapter: Option<Adapter>,
-    /// The effects that an adapter has left when it ended.
+    /// The effects left over from an adapter that has stopped.
     effects: VecDeque<StreamEffect>,
 }
 

@@ -1,4 +1,5 @@
-//! Where the adapter listens, and where it may send. *Hot path* of its clients.
+//! The subjects that the adapter subscribes to, and those it may send to. *Hot path* of its
+//! clients.
 
 use super::TEXT_BYTES_MAX;
 use data_encoding::HEXLOWER;
@@ -8,7 +9,7 @@ use trunkline_jetstream::consumer::BULK_CLIENT_PREFIX;
 use trunkline_jetstream::stream;
 use trunkline_jetstream::stream::service::{ServiceSubscription, Traffic};
 
-/// Names a subscription of the adapter.
+/// Identifies one of the adapter's subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AdapterSubscription {
     Connects,
@@ -18,19 +19,20 @@ pub(super) enum AdapterSubscription {
     Subscribes,
     Unsubscribes,
     SubscriptionCloses,
-    /// Acks and answers to heartbeats.
+    /// Acks, and responses to heartbeats.
     Inbox,
-    /// Of JetStream, to publishes and requests.
+    /// JetStream's responses to publishes and requests.
     Answers,
     Advisories,
-    /// Nothing is sent there. It shows all servers that the adapter serves.
+    /// Receives no messages. Its existence shows all servers that the adapter is serving.
     Presence,
-    /// Of one consumer.
+    /// The deliveries of one consumer.
     Deliveries(u32),
 }
 
 impl AdapterSubscription {
-    /// A client that can connect finds all others.
+    /// The permanent subscriptions, ordered so that the other request subjects exist once a client
+    /// can connect.
     pub(super) const FIXED: [AdapterSubscription; 11] = [
         AdapterSubscription::Inbox,
         AdapterSubscription::Answers,
@@ -45,7 +47,7 @@ impl AdapterSubscription {
         AdapterSubscription::Presence,
     ];
 
-    /// The name under which the host knows the subscription.
+    /// Converts to the id by which the host knows the subscription.
     pub(super) fn for_host(self) -> stream::StreamSubscription {
         let (kind, number, traffic) = match self {
             AdapterSubscription::Connects => (0, 0, Traffic::Registrations),
@@ -70,7 +72,7 @@ impl AdapterSubscription {
         stream::StreamSubscription::Service(named)
     }
 
-    /// The reverse of [`AdapterSubscription::for_host`].
+    /// The inverse of [`AdapterSubscription::for_host`].
     #[inline]
     pub(super) fn of(named: ServiceSubscription) -> AdapterSubscription {
         match named.kind {
@@ -90,7 +92,7 @@ impl AdapterSubscription {
     }
 }
 
-/// Begins the subjects on which JetStream answers the adapter.
+/// The prefix of the subjects on which JetStream responds to the adapter.
 pub(super) const OWN_PREFIX: &str = BULK_CLIENT_PREFIX;
 
 /// The kinds of subjects for [`AdapterSubscription::Inbox`].
@@ -101,7 +103,7 @@ pub(super) const PROBE: u8 = b'p';
 pub(super) const STORED: u8 = b's';
 pub(super) const ANSWER: u8 = b'c';
 
-/// Where libraries await the acks of their publishes.
+/// The prefix of the subjects on which client libraries receive publish acks.
 const PUBLISH_ACKS: &[u8] = b"_STAN.acks.";
 
 pub(super) const ADVISORIES: &str = "$JS.EVENT.ADVISORY.STREAM.";
@@ -111,13 +113,13 @@ pub(super) struct Subjects {
     cluster_id: String,
     discover: String,
     presence: String,
-    /// With its last dot, as the next two.
+    /// Includes the trailing dot, as do `inbox` and `own`.
     pub(super) publishes: String,
-    /// The same after a restart and on each replica. Permissions for inboxes cover it.
+    /// Stable across restarts and replicas. Permissions for inboxes cover it.
     inbox: String,
-    /// Another one at each start.
+    /// Different for each start of the adapter.
     own: String,
-    /// The beginnings of subjects to which no client may make the server send.
+    /// Prefixes of the subjects to which a client must not make the server send.
     closed: [String; 4],
 }
 
@@ -179,7 +181,8 @@ impl Subjects {
         read_numbered(&self.own, subject)
     }
 
-    /// Whether a client may name this inbox. The server sends there without its permissions.
+    /// Whether a client may use this inbox. The server sends to it without checking the client's
+    /// permissions.
     pub(super) fn may_send_to(&self, inbox: &[u8]) -> bool {
         let is_literal = |subject: Subject<'_>| subject.tokens().all(|it| it != b"*" && it != b">");
         inbox.len() <= TEXT_BYTES_MAX

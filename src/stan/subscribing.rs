@@ -1,7 +1,7 @@
-//! Requests to begin and to end subscriptions. Each subscription is a *member* of a group, and
-//! a plain one is the only member. *Control path.*
+//! Requests to start and end subscriptions. Each subscription is a *member* of a group, and a plain
+//! subscription is its group's only member. *Control path.*
 //!
-//! The number of a member is random, and ends its ack inbox.
+//! A member's id is random, and is the suffix of its ack inbox.
 
 use super::clients::UNKNOWN_CLIENT;
 use super::failures::Failed;
@@ -36,15 +36,16 @@ const INVALID_UNSUBSCRIBE: &str = "stan: invalid unsubscribe request";
 const UNKNOWN_CHANNEL: &str = "stan: unknown channel";
 pub(super) const INVALID_SUBSCRIPTION: &str = "stan: invalid subscription";
 
-/// What a member takes beside its texts, with a group of its own.
+/// The memory accounted per member, in addition to its strings. It assumes that the member has its
+/// own group.
 const MEMBER_BYTES: usize = 2048;
 
-/// What a client has asked for, as far as it outlasts the request.
+/// The parts of a subscription request that must outlive the request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct MemberOptions {
     pub(super) client_id: String,
     pub(super) channel: String,
-    /// Each of these two may be empty.
+    /// `durable` and `group` may each be empty.
     pub(super) durable: String,
     pub(super) group: String,
     pub(super) inbox: String,
@@ -53,21 +54,21 @@ pub(super) struct MemberOptions {
     pub(super) ack_wait: u32,
 }
 
-/// Members that leave, and the requests that wait for this.
+/// Members that are leaving, and the requests that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct Departures {
-    /// Members of clients that have ended, each with the number of its close reply.
+    /// The members of removed clients, each with the number of its close reply.
     members: VecDeque<(u64, u64)>,
     close_replies: BTreeMap<u64, CloseReply>,
 }
 
-/// The answer to a close or an unsubscribe.
+/// The pending response to a close or an unsubscribe.
 #[derive(Debug)]
 struct CloseReply {
     to: Vec<u8>,
-    /// Members that have not left yet.
+    /// Number of members that have not left yet.
     left: usize,
-    /// Empty for a success.
+    /// Empty on success.
     payload: Vec<u8>,
 }
 
@@ -80,7 +81,8 @@ impl MemberOptions {
         }
     }
 
-    /// Members of a channel with the same key are one group. `None`: it is alone.
+    /// Members of a channel with the same key form one group. `None` for a member that is always
+    /// alone.
     pub(super) fn key(&self) -> Option<String> {
         let of_group = || (!self.group.is_empty()).then(|| format!("g~{}", self.group));
         self.identity().consumer_name().or_else(of_group)
@@ -119,7 +121,8 @@ impl Adapter {
         self.groups.get_mut(group).steps.push_back(Step::Join(join));
     }
 
-    /// Returns the client and the terms. A durable that the request replaces has left then.
+    /// Validates a request, and returns its client and options. Also removes a durable that the
+    /// request replaces.
     fn check(
         &mut self,
         request: &SubscriptionRequest,
@@ -170,7 +173,8 @@ impl Adapter {
         self.send(to, refusal(error));
     }
 
-    /// Returns its group. `consumer` is the name in its record.
+    /// Adds a member, and returns its group. `consumer` is the consumer name from its record, if it
+    /// is restored.
     fn add_member(
         &mut self,
         id: u64,
@@ -191,7 +195,7 @@ impl Adapter {
         group
     }
 
-    /// Takes a member from the log. `None` if the record is wrong.
+    /// Restores a member from its log record. Returns `None` if the record is invalid.
     pub(super) fn restore_member(
         &mut self,
         at: Sequence,
@@ -200,7 +204,7 @@ impl Adapter {
         let id = record.member;
         let terms = record.terms;
         if !self.clients.all.contains_key(&record.client) {
-            // The server has stopped while its client was leaving.
+            // The server stopped while the member's client was being removed.
             self.records.remove(at);
             return Some(());
         }
@@ -215,7 +219,7 @@ impl Adapter {
         })
     }
 
-    /// From now on it gets messages whenever a connection listens at its inbox.
+    /// Starts a member. From now on, it gets messages whenever its inbox has a subscriber.
     pub(super) fn start_member(&mut self, id: u64) {
         if let Some(number) = self.groups.of_member(id) {
             let group = self.groups.get_mut(number);
@@ -225,7 +229,7 @@ impl Adapter {
         }
     }
 
-    /// `is_for_good`: the request is an unsubscribe, not a close.
+    /// Handles an unsubscribe if `is_for_good`, and otherwise a subscription close.
     pub(super) fn unsubscribe(
         &mut self,
         message: &Publication<'_>,
@@ -259,7 +263,7 @@ impl Adapter {
         found.copied().ok_or(INVALID_SUBSCRIPTION)
     }
 
-    /// Closes the subscriptions of a client that has ended.
+    /// Queues the subscriptions of a removed client for closing.
     pub(super) fn depart(&mut self, members: BTreeSet<u64>, reply: Option<Vec<u8>>) {
         let close_reply = reply.map_or(0, |to| self.begin_close_reply(to, members.len() + 1));
         let members = members.into_iter().map(|member| (member, close_reply));
@@ -279,7 +283,7 @@ impl Adapter {
         Rest::Idle
     }
 
-    /// Takes a member out. A close reply of 0 is none. Returns how many messages were looked at.
+    /// Removes a member. A `close_reply` of 0 means none. Returns the number of messages scanned.
     pub(super) fn leave(&mut self, id: u64, is_for_good: bool, close_reply: u64) -> usize {
         let Some(number) = self.groups.of_member(id) else {
             self.count_for_close_reply(close_reply, None);
@@ -322,7 +326,8 @@ impl Adapter {
         number
     }
 
-    /// One of the members that a close reply waits for has left. Only an unsubscribe has an error.
+    /// Records that one of the members that a close reply waits for has left. Only an unsubscribe
+    /// can have an error.
     pub(super) fn count_for_close_reply(&mut self, number: u64, error: Option<&str>) {
         if let Some(error) = error {
             self.count_failure(Failed::Subscription, error);

@@ -1,4 +1,5 @@
-//! The adapter with real streams and consumers, under random requests, losses and restarts.
+//! Simulates the adapter with real streams and consumers, under random requests, losses and
+//! restarts.
 
 use super::{StanFactory, adapter_in};
 use crate::protocol::*;
@@ -19,10 +20,11 @@ use trunkline_jetstream::stream::Publication;
 use trunkline_jetstream::stream::service::Services;
 
 const ACK_WAIT: Duration = Duration::from_secs(2);
-/// The durable name and the group of each kind of subscription. None unsubscribes from the last.
+/// The durable name and the group of each kind of subscription. The last kind is never
+/// unsubscribed.
 const KINDS: [(&str, &str); 5] = [("", ""), ("d", ""), ("", "g"), ("d", "g"), ("kept", "g")];
 
-/// The subject that it goes to, the one that it shows, its reply subject, headers and payload.
+/// A message: destination subject, displayed subject, reply subject, headers and payload.
 type Sent = [Vec<u8>; 5];
 
 #[derive(Default)]
@@ -47,7 +49,7 @@ impl Interest for Network {
 struct Member {
     request: SubscriptionRequest,
     ack_inbox: String,
-    /// With the time of their delivery.
+    /// The unacknowledged messages, each with its delivery time.
     unacked: BTreeMap<u64, (Now, Vec<u8>)>,
 }
 
@@ -57,13 +59,14 @@ struct World {
     rng: Rng,
     time: Moment,
     travelling: VecDeque<Sent>,
-    /// Of the messages between the adapter and JetStream, one in so many is lost. 0: none.
+    /// One in `loss` messages between the adapter and JetStream is dropped. 0 drops none.
     loss: usize,
-    /// Since then the adapter has had no reason to take messages back.
+    /// Since this time, the adapter has had no reason to take messages back from members.
     calm_since: Now,
     requests: u64,
     members: BTreeMap<String, Member>,
-    /// The data of acknowledged publishes to `a`, and what the group `kept` has acknowledged.
+    /// The payloads of the acknowledged publishes to `a`. `handled` has those that the group `kept`
+    /// has acknowledged.
     stored: BTreeSet<Vec<u8>>,
     handled: BTreeSet<Vec<u8>>,
 }
@@ -125,7 +128,7 @@ impl World {
         (self.travelling).push_back([to, shown, reply, Vec::new(), message.encode_to_vec()]);
     }
 
-    /// Carries so many messages at most. Returns whether there is more to do now.
+    /// Delivers at most `max` messages. Returns whether more work is ready.
     fn carry(&mut self, max: usize) -> bool {
         if self.jetstream.poll_timeout() <= self.time.now {
             self.jetstream.run(self.time, &mut self.network);
@@ -203,14 +206,15 @@ impl World {
             let window = member.request.max_in_flight.unsigned_abs() as usize;
             assert!(delivery.is_redelivered || held < window, "{to} has {held}");
             let sequence = delivery.sequence;
-            // The late ack of another member may end a redelivery, so that does not count.
+            // A redelivery does not count against the window, because another member's late ack may
+            // settle it.
             let at = if delivery.is_redelivered {
                 Now::ZERO
             } else {
                 now
             };
             member.unacked.insert(sequence, (at, delivery.data));
-            // Its earlier member has lost it.
+            // The message's previous member no longer holds it.
             let own = member.request.clone();
             for other in self.members.values_mut().filter(|it| it.request != own) {
                 let [one, two] = [&own, &other.request].map(|it| (&it.channel, &it.group));
@@ -287,7 +291,7 @@ impl World {
         self.send(&to, &format!("in.x.stored.{channel}"), &publish);
     }
 
-    /// Each member acknowledges one in so many of its messages.
+    /// Each member acknowledges about one in `one_in` of its messages.
     fn acknowledge(&mut self, one_in: usize) {
         let mut acks = Vec::new();
         for member in self
@@ -323,7 +327,7 @@ impl World {
         self.send(way, "", &request);
     }
 
-    /// The adapter ends, and another one starts from the log.
+    /// Stops the adapter, and starts a new one from the log.
     fn restart(&mut self) {
         for has_streaming in [false, true] {
             (self.jetstream).set_limits(AccountLimits::default(), &server(has_streaming));
@@ -396,7 +400,7 @@ fn simulate(seed: u64) {
     assert_eq!(lines.find(|it| it.contains(".next.")), None);
 }
 
-/// `STREAMING_SEEDS` asks for more.
+/// Set `STREAMING_SEEDS` to run more seeds.
 #[test]
 fn a_durable_group_gets_each_stored_message_within_its_windows() {
     let seeds = std::env::var("STREAMING_SEEDS").map_or(40, |it| it.parse().expect("a number"));

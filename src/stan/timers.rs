@@ -1,4 +1,4 @@
-//! When the parts of the adapter have something to do.
+//! The adapter's timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::clock::Now;
@@ -15,7 +15,7 @@ pub(super) enum Timer {
     Group(u64),
 }
 
-/// Each timer has one time at most.
+/// The set of timers. Each has at most one deadline.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     times: BTreeMap<Timer, Now>,
@@ -31,7 +31,8 @@ impl Timers {
         }
     }
 
-    /// For an owner that looks what is due when it wakes, so that an early time does no harm.
+    /// Sets a timer unless it is already due earlier. For owners that recheck on waking, so that
+    /// firing early is harmless.
     pub(super) fn set_at_latest(&mut self, timer: Timer, at: Now) {
         if self.times.get(&timer).is_none_or(|set| at < *set) {
             self.set(timer, at);

@@ -1,19 +1,21 @@
-//! The bytes that each client has got and has not acknowledged. *Hot path* of large messages.
+//! Tracks each client's unacknowledged bytes. *Hot path* of large messages.
 //!
-//! A window counts messages, and 1,024 large ones are more than may wait for a connection. So the
-//! subscriptions of a client share a limit in bytes too.
+//! A window counts messages, and 1,024 large ones exceed what may be pending for a connection. A
+//! client's subscriptions therefore also share a limit in bytes.
 //!
-//! Invariant: a member is held back only while it has messages to acknowledge. So no subscription
-//! starves another one, and a member that is held back needs no news of the others.
+//! Invariant: a member is held back only while it has unacknowledged messages of its own. No
+//! subscription can therefore starve another, and a member that is held back need not be notified
+//! of the others' acks.
 
 use std::collections::BTreeMap;
 use trunkline_log::Sequence;
 
-/// What a member may have whatever the others have. Only the bytes beyond it are counted, so small
-/// messages cost nothing here.
+/// Bytes that a member may have unacknowledged regardless of other members. Only the excess is
+/// counted, so small messages cost nothing here.
 pub(super) const OWN_BYTES: usize = 64 << 10;
 
-/// The part of `max_pending` that a client may have. At three quarters, publishers are stalled.
+/// A client may have `max_pending` divided by this. At three quarters of `max_pending`, publishers
+/// are stalled.
 const PENDING_PART: usize = 2;
 
 #[derive(Debug, Default)]
@@ -22,7 +24,7 @@ pub(super) struct Unacked {
 }
 
 impl Unacked {
-    /// Replaces what a member has counted for. Returns the sum of its client.
+    /// Updates a member's contribution from `before` to `after`. Returns the client's new total.
     pub(super) fn replace(&mut self, client: Sequence, before: usize, after: usize) -> usize {
         let sum = self.by_client.remove(&client).unwrap_or(0) - before + after;
         self.by_client.extend((sum > 0).then_some((client, sum)));
@@ -30,7 +32,7 @@ impl Unacked {
     }
 }
 
-/// What a client may have on a server with this `max_pending`.
+/// The limit on a client's unacknowledged bytes, given the server's `max_pending`.
 pub(super) fn bytes_max(max_pending: usize) -> usize {
     max_pending / PENDING_PART
 }

@@ -1,9 +1,12 @@
-//! The members of a group with their windows, and which of them has which message. *Hot path.*
+//! The members of a group, their in-flight windows, and which member holds which message. *Hot
+//! path.*
 //!
 //! Invariants
-//! - No member has more messages than its window. A message whose ack wait is over has left it.
-//! - A member has no room while its client has too many bytes to acknowledge (`unacked`).
-//! - `ready` has exactly the members that are present and have room, and `room` is their sum.
+//! - No member holds more messages than its window allows. A message leaves the window when its ack
+//!   wait expires.
+//! - A member has no capacity while its client has too many unacknowledged bytes (`unacked`).
+//! - `ready` contains exactly the members that are present and have capacity, and `room` is the sum
+//!   of that capacity.
 
 use super::subscribing::MemberOptions;
 use super::unacked::{OWN_BYTES, Unacked};
@@ -14,41 +17,42 @@ use trunkline_log::Sequence;
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) client: Sequence,
-    /// `None` until its consumer exists.
+    /// The sequence of the member's log record, or `None` until its consumer exists.
     pub(super) record: Option<Sequence>,
     pub(super) terms: MemberOptions,
     pub(super) presence: Presence,
-    /// Whether its client has missed the last heartbeat.
+    /// Whether the member's client missed the last heartbeat.
     pub(super) is_failing: bool,
     pub(super) pending: u32,
     pending_bytes: usize,
-    /// What [`Unacked`] has of these.
+    /// The part of `pending_bytes` that is accounted in [`Unacked`].
     pub(super) counted_bytes: usize,
     is_held_back: bool,
     pub(super) last_sent: Sequence,
-    /// When it last got a message, counted in messages of the group.
+    /// The group's delivery counter when this member last got a message.
     turn: u64,
     seen_at: Now,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
-    /// Its client has no answer yet.
+    /// The subscription request has not been answered yet.
     Joining,
-    /// No connection listens at its inbox.
+    /// The member's inbox has no subscriber.
     Absent,
     Present,
 }
 
-/// The first member in this order gets the next message.
+/// The sort key of a ready member: failing, pending count, turn and id. The lowest gets the next
+/// message.
 type Rank = (bool, u32, u64, u64);
 
 #[derive(Clone, Copy, Debug)]
 struct Sent {
-    /// `None` while it is held.
+    /// `None` while the message is held.
     member: Option<u64>,
     came_at: Now,
-    /// When it was stored.
+    /// When the message was stored.
     time: u64,
     bytes: usize,
 }
@@ -62,12 +66,12 @@ pub(super) struct Windows {
     absent: BTreeSet<u64>,
     turns: u64,
     sent: BTreeMap<Sequence, Sent>,
-    /// The same messages, oldest first, and some that are no longer there.
+    /// The messages of `sent`, oldest first. May contain stale entries.
     by_age: VecDeque<(Now, Sequence)>,
-    /// Deliveries for which no member had room, because one has left since the pull or is held
+    /// Deliveries that no member had capacity for, because one has left since the pull or is held
     /// back.
     held: BTreeMap<Sequence, Vec<u8>>,
-    /// The members whose bytes must be counted again.
+    /// The members whose bytes must be recounted.
     uncounted: BTreeSet<u64>,
 }
 
@@ -121,7 +125,7 @@ impl Windows {
         self.members.insert(id, member);
     }
 
-    /// Returns the member, and its messages in order.
+    /// Removes a member, and returns it with its messages in order.
     pub(super) fn remove(&mut self, id: u64) -> (Member, Vec<Sequence>) {
         self.change(id, |member| member.presence = Presence::Joining);
         let member = self.members.remove(&id).expect("it was just changed");
@@ -162,8 +166,8 @@ impl Windows {
         }
     }
 
-    /// Counts the bytes of the members that have got or acknowledged large messages, and holds them
-    /// back while their clients have `bytes_max`.
+    /// Recounts the bytes of members that have received or acknowledged large messages, and holds
+    /// them back while their clients are at `bytes_max`.
     #[inline]
     pub(super) fn count_bytes(&mut self, unacked: &mut Unacked, bytes_max: usize) {
         while let Some(id) = self.uncounted.pop_first() {
@@ -184,7 +188,7 @@ impl Windows {
         !self.absent.is_empty()
     }
 
-    /// Looks which of the absent members are back.
+    /// Checks which absent members are back.
     pub(super) fn look_for_absent(&mut self, mut listens: impl FnMut(&[u8]) -> bool) {
         let back = self.absent.iter().copied();
         let back = back.filter(|id| listens(self.members[id].terms.inbox.as_bytes()));
@@ -193,17 +197,17 @@ impl Windows {
         }
     }
 
-    /// How many further messages the members take.
+    /// How many more messages the members can accept.
     pub(super) fn spare(&self) -> u64 {
         self.room.saturating_sub(self.held.len() as u64)
     }
 
-    /// The messages that wait for an ack, or for a member.
+    /// Number of messages that wait for an ack, or for a member.
     pub(super) fn len(&self) -> usize {
         self.sent.len()
     }
 
-    /// Takes a delivery of the consumer. [`Windows::next_delivery`] gives it to a member.
+    /// Buffers a delivery from the consumer, which [`Windows::next_delivery`] assigns to a member.
     #[inline]
     pub(super) fn hold(&mut self, sequence: Sequence, time: u64, delivery: Vec<u8>, now: Now) {
         let new = Sent {
@@ -225,7 +229,7 @@ impl Windows {
         self.by_age.push_back((now, sequence));
     }
 
-    /// The next delivery that a member has room for, and that member.
+    /// Assigns the next held delivery to a member with capacity, and returns both.
     #[inline]
     pub(super) fn next_delivery(
         &mut self,
@@ -255,7 +259,7 @@ impl Windows {
         None
     }
 
-    /// Takes a message out. Returns when it was stored, if it was here.
+    /// Removes a message. Returns when it was stored, if it was present.
     #[inline]
     pub(super) fn settle(&mut self, sequence: Sequence) -> Option<u64> {
         let sent = self.sent.remove(&sequence)?;
@@ -266,8 +270,8 @@ impl Windows {
         Some(sent.time)
     }
 
-    /// Takes out at most `max` messages that came at a time for which `is_over` holds. Returns when
-    /// the oldest of the others came.
+    /// Removes at most `max` messages whose arrival time satisfies `is_over`. Returns the arrival
+    /// time of the oldest remaining one.
     pub(super) fn expire(&mut self, max: usize, is_over: impl Fn(Now) -> bool) -> Option<Now> {
         let mut expired = 0;
         while let Some(&(came_at, sequence)) = self.by_age.front() {
