@@ -74,8 +74,8 @@ pub(super) struct Join {
 enum Start {
     By(DeliverPolicy),
     Time(Time),
-    /// A requested sequence. One past the end means the next message, so the end must be queried
-    /// first.
+    /// A requested sequence. Any sequence beyond the end means the next message, so the end must be
+    /// queried first.
     Wanted(Sequence),
     Sequence(Sequence),
 }
