@@ -22,10 +22,10 @@ use trunkline::supervisor::{self, config_file};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    memory::refuse_huge_pages();
+    memory::disable_huge_pages();
     memory::save_address_space();
     if let Some(function) = checksum::crc32c() {
-        trunkline_log::lend_crc32c(function);
+        trunkline_log::install_crc32c(function);
     }
     let words: Vec<OsString> = std::env::args_os().collect();
     let (identity, arguments) = Identity::from_command_line(&words);

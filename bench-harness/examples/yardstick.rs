@@ -7,7 +7,7 @@
 use bench_harness::Scenario;
 use bench_harness::load::{self, Measurement, Observer, Progress, Protocol, Settings, Target};
 use bench_harness::scenario::{Length, Rate, Size};
-use bench_harness::sink::{Manner, Sink, ping_pong};
+use bench_harness::sink::{Sink, SinkMode, ping_pong};
 use hdrhistogram::Histogram;
 use std::error::Error;
 use std::sync::atomic::AtomicBool;
@@ -26,7 +26,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn publishing(seconds: f64) -> Result<(), Box<dyn Error>> {
-    let sink = Sink::start(Manner::Count, 0)?;
+    let sink = Sink::start(SinkMode::Count, 0)?;
     for (name, is_stamped) in [("bare", false), ("stamped", true)] {
         let scenario = Scenario {
             subscribers: 0,
@@ -50,7 +50,7 @@ fn publishing(seconds: f64) -> Result<(), Box<dyn Error>> {
 
 /// With eight subscribers, publishing is a small part of the cost, which is subtracted.
 fn receiving(seconds: f64) -> Result<(), Box<dyn Error>> {
-    let sink = Sink::start(Manner::Echo, 0)?;
+    let sink = Sink::start(SinkMode::Echo, 0)?;
     for (name, verify, latency) in [
         ("counted", false, false),
         ("verified", true, false),
@@ -62,7 +62,7 @@ fn receiving(seconds: f64) -> Result<(), Box<dyn Error>> {
             latency,
             ..saturating(seconds)
         };
-        let counting = Sink::start(Manner::Count, 0)?;
+        let counting = Sink::start(SinkMode::Count, 0)?;
         let publish = measure(&alone, &counting)?.generator.ns_per_message;
         let both = Scenario {
             subscribers: 8,
@@ -85,7 +85,7 @@ fn receiving(seconds: f64) -> Result<(), Box<dyn Error>> {
 /// the medians.
 fn timing(seconds: f64) -> Result<(), Box<dyn Error>> {
     let rate = 2000.0;
-    let sink = Sink::start(Manner::Echo, 0)?;
+    let sink = Sink::start(SinkMode::Echo, 0)?;
     let interval = Duration::from_secs_f64(1.0 / rate);
     let scenario = Scenario {
         rate: Rate::PerSecond(rate),
@@ -145,7 +145,7 @@ fn measure(scenario: &Scenario, sink: &Sink) -> Result<Measurement, Box<dyn Erro
 struct Quiet;
 
 impl Observer for Quiet {
-    fn measuring_begins(&mut self) {}
+    fn on_measurement_start(&mut self) {}
     fn progress(&mut self, _progress: Progress<'_>) {}
-    fn measuring_ends(&mut self) {}
+    fn on_measurement_end(&mut self) {}
 }

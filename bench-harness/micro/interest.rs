@@ -16,12 +16,12 @@ const SCOPE: Scope = Scope::published(AccountId::GLOBAL);
 /// not grow during the measurement.
 const WARM_UP: usize = 2_500;
 
-pub(crate) struct Asking {
+pub(crate) struct LookupBench {
     interest: Interest,
     subjects: Vec<String>,
 }
 
-fn wanting(patterns: impl Iterator<Item = String>) -> Interest {
+fn interest_with(patterns: impl Iterator<Item = String>) -> Interest {
     keyed::make_repeatable();
     let mut interest = Interest::new(Arc::default(), SEED);
     for pattern in patterns {
@@ -42,13 +42,13 @@ fn wish(pattern: Pattern<'_>) -> NewSubscription<'_> {
     }
 }
 
-impl Asking {
+impl LookupBench {
     /// Warms up the cache with the first `WARM_UP` subjects, and keeps the rest for the
     /// measurement.
-    fn new(interest: Interest, subjects: impl Iterator<Item = String>) -> Asking {
+    fn new(interest: Interest, subjects: impl Iterator<Item = String>) -> LookupBench {
         let mut all: Vec<String> = subjects.take(WARM_UP + OPERATIONS).collect();
         let subjects = all.split_off(WARM_UP);
-        let mut asking = Asking {
+        let mut asking = LookupBench {
             interest,
             subjects: all,
         };
@@ -71,23 +71,23 @@ impl Asking {
 }
 
 /// Cycles through 1,000 subjects. Each lookup misses the last-result memo and hits the cache.
-fn cached() -> Asking {
-    let interest = wanting(traffic::subjects(WARM_UP + OPERATIONS));
-    let mut asking = Asking::new(interest, traffic::subjects(WARM_UP + OPERATIONS));
+fn cached() -> LookupBench {
+    let interest = interest_with(traffic::subjects(WARM_UP + OPERATIONS));
+    let mut asking = LookupBench::new(interest, traffic::subjects(WARM_UP + OPERATIONS));
     asking.ask();
     asking
 }
 
 /// Uncached subjects, each matching one of 100,000 subscriptions.
-fn uncached() -> Asking {
-    Asking::new(
-        wanting(traffic::subjects(100_000)),
+fn uncached() -> LookupBench {
+    LookupBench::new(
+        interest_with(traffic::subjects(100_000)),
         traffic::subjects(100_000),
     )
 }
 
 /// Uncached subjects against 10,000 patterns; each matches one or two.
-fn wildcards() -> Asking {
+fn wildcards() -> LookupBench {
     let patterns = (0..10_000).map(|number| match number % 4 {
         0 => format!("*.{number:06}.new"),
         1 => format!("orders.{:06}.>", number - 1),
@@ -95,8 +95,8 @@ fn wildcards() -> Asking {
     });
     let is_wanted = |number: &u32| number % 4 != 1;
     let subjects = (0..10_000).filter(is_wanted);
-    Asking::new(
-        wanting(patterns),
+    LookupBench::new(
+        interest_with(patterns),
         subjects.map(|number| format!("orders.{number:06}.new")),
     )
 }
@@ -105,26 +105,26 @@ fn wildcards() -> Asking {
 #[bench::cached_literal(setup = cached)]
 #[bench::uncached_literal_of_100k(setup = uncached)]
 #[bench::uncached_wildcard_of_10k(setup = wildcards)]
-fn answer(mut asking: Asking) -> Asking {
+fn answer(mut asking: LookupBench) -> LookupBench {
     asking.ask();
     asking
 }
 
 /// 10,000 permanent subscriptions, and subjects for temporary ones.
-fn crowd() -> Asking {
+fn crowd() -> LookupBench {
     let mut all: Vec<String> = traffic::subjects(10_000 + OPERATIONS).collect();
     let subjects = all.split_off(10_000);
-    let mut asking = Asking {
-        interest: wanting(all.into_iter()),
+    let mut asking = LookupBench {
+        interest: interest_with(all.into_iter()),
         subjects,
     };
-    asking.come_and_go();
+    asking.subscribe_and_unsubscribe();
     assert_eq!(asking.interest.subscription_count(), 10_000);
     asking
 }
 
-impl Asking {
-    fn come_and_go(&mut self) {
+impl LookupBench {
+    fn subscribe_and_unsubscribe(&mut self) {
         for subject in &self.subjects {
             let pattern = Pattern::new(subject.as_bytes()).expect("a pattern");
             let subscribed = self.interest.subscribe(&wish(pattern), &mut |wants| {
@@ -140,8 +140,8 @@ impl Asking {
 
 #[library_benchmark]
 #[bench::literal_come_and_gone(setup = crowd)]
-fn churn(mut asking: Asking) -> Asking {
-    asking.come_and_go();
+fn churn(mut asking: LookupBench) -> LookupBench {
+    asking.subscribe_and_unsubscribe();
     asking
 }
 

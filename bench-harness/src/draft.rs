@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 /// A result file that has not been renamed into place yet. Dropping it removes the temporary file.
 #[derive(Debug)]
-pub(crate) struct Draft {
+pub(crate) struct AtomicFile {
     place: PathBuf,
     file: File,
     content: Content,
@@ -25,18 +25,18 @@ enum Content {
     Kept(Vec<u8>),
 }
 
-impl Draft {
+impl AtomicFile {
     /// Creates the temporary file for `path`, or opens the special file.
     ///
     /// # Errors
     /// The file or its directory is not writable.
-    pub(crate) fn open(path: &Path) -> io::Result<Draft> {
-        let place = real_place(path);
+    pub(crate) fn open(path: &Path) -> io::Result<AtomicFile> {
+        let place = resolve_path(path);
         if let Ok(existing) = fs::metadata(&place) {
             // A rename could replace a read-only file, so check that the file is writable.
             let file = OpenOptions::new().append(true).open(&place)?;
             if !existing.is_file() {
-                return Ok(Draft {
+                return Ok(AtomicFile {
                     place,
                     file,
                     content: Content::Kept(Vec::new()),
@@ -44,7 +44,7 @@ impl Draft {
             }
         }
         let beside = beside(&place)?;
-        Ok(Draft {
+        Ok(AtomicFile {
             file: File::create(&beside)?,
             place,
             content: Content::Beside(beside),
@@ -85,7 +85,7 @@ impl Draft {
     }
 }
 
-impl Drop for Draft {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
         if let Content::Beside(beside) = &self.content {
             // After a successful rename, the temporary file no longer exists.
@@ -95,7 +95,7 @@ impl Drop for Draft {
 }
 
 /// Follows symbolic links, so that the target is replaced and not the link.
-fn real_place(path: &Path) -> PathBuf {
+fn resolve_path(path: &Path) -> PathBuf {
     let in_real_folder = || {
         let folder = match path.parent()? {
             here if here.as_os_str().is_empty() => Path::new("."),
@@ -140,7 +140,7 @@ mod tests {
         let directory = tempdir().unwrap();
         let place = directory.path().join("result.json");
         fs::write(&place, "an older one").unwrap();
-        let mut draft = Draft::open(&place).unwrap();
+        let mut draft = AtomicFile::open(&place).unwrap();
         draft.write(b"{}").unwrap();
         assert_eq!(fs::read_to_string(&place).unwrap(), "an older one");
         draft.publish().unwrap();
@@ -155,7 +155,7 @@ mod tests {
         let target = directory.path().join("file");
         fs::write(&target, "an older one").unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
-        let mut draft = Draft::open(&link).unwrap();
+        let mut draft = AtomicFile::open(&link).unwrap();
         draft.write(b"new").unwrap();
         draft.publish().unwrap();
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn a_draft_that_is_dropped_leaves_nothing() {
         let directory = tempdir().unwrap();
-        let mut draft = Draft::open(&directory.path().join("result.json")).unwrap();
+        let mut draft = AtomicFile::open(&directory.path().join("result.json")).unwrap();
         draft.write(b"half").unwrap();
         drop(draft);
         assert!(names(directory.path()).is_empty());
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn a_place_that_cannot_be_written_is_refused_at_once() {
         let directory = tempdir().unwrap();
-        assert!(Draft::open(&directory.path().join("missing/result.json")).is_err());
-        assert!(Draft::open(directory.path()).is_err());
+        assert!(AtomicFile::open(&directory.path().join("missing/result.json")).is_err());
+        assert!(AtomicFile::open(directory.path()).is_err());
     }
 }

@@ -1,7 +1,7 @@
 //! One run: loads a server, measures it, and produces a [`Record`]. This module neither starts
 //! servers nor prints.
 
-use crate::cost::{CallCounter, Calls, Watch};
+use crate::cost::{CallCounter, Calls, ProcessMonitor};
 use crate::disk;
 use crate::latency::Histograms;
 use crate::load::{self, Address, LoadError, Measurement, Observer, Progress, Settings, Target};
@@ -161,7 +161,7 @@ impl Record {
 /// An `Observer` that samples the server processes at the phase boundaries of a run.
 struct Watcher<'a> {
     /// One for each server, or none.
-    watches: Vec<Watch>,
+    watches: Vec<ProcessMonitor>,
     calls: Option<CallCounter>,
     /// Warnings that explain why a metric is missing.
     complaints: Vec<String>,
@@ -183,7 +183,7 @@ impl<'a> Watcher<'a> {
             );
             return watcher;
         };
-        let watch = |&pid: &u32| Watch::new(pid).map_err(|error| (pid, error));
+        let watch = |&pid: &u32| ProcessMonitor::new(pid).map_err(|error| (pid, error));
         match run.pids.iter().map(watch).collect() {
             Ok(watches) => watcher.watches = watches,
             Err((pid, error)) => watcher.complaints.push(format!(
@@ -191,7 +191,7 @@ impl<'a> Watcher<'a> {
             )),
         }
         if run.is_counting_calls && run.pids.len() > 1 {
-            watcher.refuse_calls("this works only with a single server");
+            watcher.warn_calls_not_counted("this works only with a single server");
         } else if run.is_counting_calls {
             let port = match &run.target.address {
                 Address::Port(address) => Some(address.port()),
@@ -199,13 +199,13 @@ impl<'a> Watcher<'a> {
             };
             match CallCounter::new(pid, port) {
                 Ok(counter) => watcher.calls = Some(counter),
-                Err(reason) => watcher.refuse_calls(&reason),
+                Err(reason) => watcher.warn_calls_not_counted(&reason),
             }
         }
         watcher
     }
 
-    fn refuse_calls(&mut self, reason: &str) {
+    fn warn_calls_not_counted(&mut self, reason: &str) {
         self.complaints
             .push(format!("system calls are not counted: {reason}"));
     }
@@ -215,7 +215,7 @@ impl<'a> Watcher<'a> {
             None => None,
             Some(Ok(calls)) => Some(calls),
             Some(Err(reason)) => {
-                self.refuse_calls(&reason);
+                self.warn_calls_not_counted(&reason);
                 None
             }
         };
@@ -233,28 +233,32 @@ impl<'a> Watcher<'a> {
 }
 
 impl Observer for Watcher<'_> {
-    fn measuring_begins(&mut self) {
+    fn on_measurement_start(&mut self) {
         if let Some(counter) = &mut self.calls
-            && let Err(error) = counter.measuring_begins()
+            && let Err(error) = counter.on_measurement_start()
         {
             self.calls = None;
-            self.refuse_calls(&error.to_string());
+            self.warn_calls_not_counted(&error.to_string());
         }
-        self.watches.iter_mut().for_each(Watch::measuring_begins);
+        self.watches
+            .iter_mut()
+            .for_each(ProcessMonitor::on_measurement_start);
     }
 
     fn progress(&mut self, progress: Progress<'_>) {
-        self.watches.iter_mut().for_each(Watch::sample);
+        self.watches.iter_mut().for_each(ProcessMonitor::sample);
         (self.show)(&progress);
     }
 
-    fn measuring_ends(&mut self) {
-        self.watches.iter_mut().for_each(Watch::measuring_ends);
+    fn on_measurement_end(&mut self) {
+        self.watches
+            .iter_mut()
+            .for_each(ProcessMonitor::on_measurement_end);
         if let Some(counter) = &mut self.calls
-            && let Err(error) = counter.measuring_ends()
+            && let Err(error) = counter.on_measurement_end()
         {
             self.calls = None;
-            self.refuse_calls(&error.to_string());
+            self.warn_calls_not_counted(&error.to_string());
         }
     }
 }

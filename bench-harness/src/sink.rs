@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// What the server does with a publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Manner {
+pub enum SinkMode {
     Count,
     /// Deliver it to every connection that has subscribed to anything.
     Echo,
@@ -33,7 +33,7 @@ pub struct Sink {
 
 #[derive(Debug)]
 struct Shared {
-    manner: Manner,
+    manner: SinkMode,
     messages: AtomicU64,
     subscribers: Mutex<Vec<TcpStream>>,
 }
@@ -48,7 +48,7 @@ impl Shared {
 
 impl Sink {
     /// Starts listening. Port 0 selects any free port.
-    pub fn start(manner: Manner, port: u16) -> io::Result<Sink> {
+    pub fn start(manner: SinkMode, port: u16) -> io::Result<Sink> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared {
@@ -79,7 +79,7 @@ impl Sink {
 
 /// Counts the publishes at this port, and prints the number every second if it has changed.
 pub fn run(port: u16) -> io::Result<()> {
-    let sink = Sink::start(Manner::Count, port)?;
+    let sink = Sink::start(SinkMode::Count, port)?;
     println!("counting publishes on {}", sink.address());
     let mut before = 0;
     loop {
@@ -105,7 +105,7 @@ pub fn ping_pong(
     let mut poll = Poll::new()?;
     let mut ears = ears(address)?;
     poll.registry()
-        .register(&mut ears, EARS, Interest::READABLE)?;
+        .register(&mut ears, SUBSCRIBER, Interest::READABLE)?;
     let mut timer = Timer::new(poll.registry(), TIMER)?;
     let mut message = format!("PUB ping {payload}\r\n").into_bytes();
     message.resize(message.len() + payload, b'x');
@@ -133,7 +133,7 @@ pub fn ping_pong(
         while heard < answer {
             poll.poll(&mut events, None)?;
             is_due |= events.iter().any(|event| event.token() == TIMER);
-            if events.iter().any(|event| event.token() == EARS) {
+            if events.iter().any(|event| event.token() == SUBSCRIBER) {
                 heard += ears.read(&mut buffer)?;
             }
         }
@@ -156,7 +156,7 @@ fn ears(address: SocketAddr) -> io::Result<mio::net::TcpStream> {
     Ok(mio::net::TcpStream::from_std(ears))
 }
 
-const EARS: Token = Token(0);
+const SUBSCRIBER: Token = Token(0);
 const TIMER: Token = Token(1);
 
 fn serve(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
@@ -183,7 +183,7 @@ fn serve(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
             match frame {
                 Frame::Publish { subject, payload } => {
                     messages += 1;
-                    if shared.manner == Manner::Echo {
+                    if shared.manner == SinkMode::Echo {
                         deliver(&mut deliveries, subject, payload);
                     }
                 }
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn every_ping_comes_back() {
-        let sink = Sink::start(Manner::Echo, 0).unwrap();
+        let sink = Sink::start(SinkMode::Echo, 0).unwrap();
         let times = ping_pong(sink.address(), 20, Duration::from_micros(200), 16).unwrap();
         assert_eq!(times.len(), 20);
         assert_eq!(sink.messages(), 20);

@@ -42,7 +42,7 @@ impl Stamp {
         let (head, rest) = payload
             .split_first_chunk_mut::<LENGTH>()
             .expect("only payloads with room are stamped");
-        let lag = shortened(self.written_ns.saturating_sub(self.intended_ns));
+        let lag = encode_lag(self.written_ns.saturating_sub(self.intended_ns));
         let first = (self.intended_ns & TIME_MASK) | (u64::from(lag) << TIME_BITS);
         let second = u64::from(self.sequence) | (u64::from(self.publisher) << 32);
         let sum = checksum(first, second, rest);
@@ -100,13 +100,13 @@ fn stamp(first: u64, second: u64) -> Stamp {
         publisher: (second >> 32) as u16,
         sequence: second as u32,
         intended_ns,
-        written_ns: intended_ns + lengthened((first >> TIME_BITS) as u32),
+        written_ns: intended_ns + decode_lag((first >> TIME_BITS) as u32),
     }
 }
 
 /// Encodes a delay as a 24-bit float: 5 bits of exponent and 19 of mantissa.
 #[inline]
-fn shortened(lag_ns: u64) -> u32 {
+fn encode_lag(lag_ns: u64) -> u32 {
     let exponent = (64 - lag_ns.leading_zeros()).saturating_sub(NUMBER_BITS);
     if exponent > EXPONENT_MAX {
         return (EXPONENT_MAX << NUMBER_BITS) | NUMBER_MASK;
@@ -116,7 +116,7 @@ fn shortened(lag_ns: u64) -> u32 {
 }
 
 #[inline]
-fn lengthened(lag: u32) -> u64 {
+fn decode_lag(lag: u32) -> u64 {
     u64::from(lag & NUMBER_MASK) << (lag >> NUMBER_BITS)
 }
 

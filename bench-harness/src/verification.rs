@@ -24,11 +24,11 @@ use std::ops::Range;
 pub struct Track {
     /// The next sequence in order, without wrapping.
     next: u64,
-    trouble: Option<Box<Trouble>>,
+    trouble: Option<Box<Anomalies>>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Trouble {
+struct Anomalies {
     /// The skipped sequences, as half-open ranges from key to value.
     gaps: BTreeMap<u64, u64>,
     /// Messages in gaps that were evicted because of `GAPS_MAX`.
@@ -46,19 +46,19 @@ impl Track {
         if is_next {
             self.next += 1;
         } else {
-            self.note_trouble(sequence)
+            self.record_anomaly(sequence)
         }
     }
 
     #[cold]
-    fn note_trouble(&mut self, sequence: u32) {
+    fn record_anomaly(&mut self, sequence: u32) {
         let trouble = self.trouble.get_or_insert_default();
         match unwrapped(self.next, sequence) {
             Some(ahead) if ahead > self.next => {
                 trouble.jump(self.next, ahead);
                 self.next = ahead + 1;
             }
-            Some(behind) => trouble.come_late(behind),
+            Some(behind) => trouble.record_late(behind),
             None => trouble.unexpected += 1,
         }
     }
@@ -98,7 +98,7 @@ impl Track {
     }
 }
 
-impl Trouble {
+impl Anomalies {
     fn jump(&mut self, from: u64, to: u64) {
         self.gaps.insert(from, to);
         if self.gaps.len() > GAPS_MAX
@@ -109,7 +109,7 @@ impl Trouble {
     }
 
     /// Handles a sequence below the expected one, which either fills a gap or is a duplicate.
-    fn come_late(&mut self, sequence: u64) {
+    fn record_late(&mut self, sequence: u64) {
         let gap = self.gaps.range(..=sequence).next_back();
         let Some((first, end)) = gap
             .map(|(first, end)| (*first, *end))

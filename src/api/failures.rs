@@ -119,7 +119,7 @@ pub fn of_publish(error: &ApiError, config: &StreamConfig) -> Failure {
 pub fn of_answer(to: &[u8], headers: &[u8], payload: &[u8]) -> Option<Failure> {
     let mut failure = match payload {
         [] => of_status(headers).filter(|_| !to.is_empty())?,
-        _ => of_api_answer(payload.strip_prefix(API_START)?)?,
+        _ => from_api_response(payload.strip_prefix(API_START)?)?,
     };
     // The requester is a mirror or source, which reports its own errors.
     failure.reason = failure.reason.expected_if(to.starts_with(b"$JSC."));
@@ -127,7 +127,7 @@ pub fn of_answer(to: &[u8], headers: &[u8], payload: &[u8]) -> Option<Failure> {
 }
 
 /// `answer` starts with the remainder of the `type` value, which the `error` field follows.
-fn of_api_answer(answer: &[u8]) -> Option<Failure> {
+fn from_api_response(answer: &[u8]) -> Option<Failure> {
     let (kind, rest) = answer.split_at(memchr::memchr(b'"', answer)?);
     let rest = rest.strip_prefix(br#"","error":"#)?;
     let error = ApiError::deserialize(&mut serde_json::Deserializer::from_slice(rest)).ok()?;

@@ -47,7 +47,7 @@ struct Node {
 
 impl Node {
     /// Keeps `any` and `open` in sync when the child for `token` changes.
-    fn note_child(&mut self, token: &[u8], child: Option<u32>) {
+    fn update_wildcard_child(&mut self, token: &[u8], child: Option<u32>) {
         match token {
             b"*" => self.any = child,
             b">" => self.open = child,
@@ -90,7 +90,7 @@ impl<'a> Comparison<'a> {
     /// # Errors
     /// Fails once the limit is reached.
     pub(super) fn look_at(&self, bytes: &[u8]) -> Result<(), ApiError> {
-        self.meter.count(price_of_node(bytes));
+        self.meter.count(node_cost(bytes));
         if self.meter.has_reached(self.end) {
             Err(unsupported("so many wildcards to compare"))
         } else {
@@ -115,7 +115,7 @@ pub(super) fn unsupported(what: &str) -> ApiError {
     STREAM_INVALID_CONFIG.with(format_args!("{what} are not supported by this server"))
 }
 
-fn price_of_node(token: &[u8]) -> usize {
+fn node_cost(token: &[u8]) -> usize {
     price::NODE + token.len() / price::SUBJECT_BYTES
 }
 
@@ -150,7 +150,7 @@ impl Patterns {
             at = nodes[at].next.get(token).copied().unwrap_or_else(|| {
                 let child = nodes.insert(Node::default());
                 nodes[at].next.insert(token.into(), child);
-                nodes[at].note_child(token, Some(child));
+                nodes[at].update_wildcard_child(token, Some(child));
                 child
             });
         }
@@ -179,7 +179,7 @@ impl Patterns {
                 return;
             };
             self.nodes.remove(at);
-            self.nodes[parent].note_child(token, None);
+            self.nodes[parent].update_wildcard_child(token, None);
             let next = &mut self.nodes[parent].next;
             next.remove(token);
             if is_oversized(next.len(), next.capacity()) {

@@ -3,7 +3,7 @@
 use md5::{Digest, Md5};
 use std::fmt;
 use std::ops::Range;
-use trunkline_log::tap::TapRefusal;
+use trunkline_log::tap::TapError;
 
 /// The objects under the configured prefix. Errors carry a reason meant for operators. A failed
 /// write may still take effect, even hours later.
@@ -47,7 +47,7 @@ pub enum Error {
     Damaged(String),
     /// The bucket is reachable but rejects reads of an object. Holds the name and the reason.
     Refused(String, String),
-    Stream(TapRefusal),
+    Stream(TapError),
 }
 
 impl Error {
@@ -59,8 +59,8 @@ impl Error {
     }
 }
 
-impl From<TapRefusal> for Error {
-    fn from(refusal: TapRefusal) -> Error {
+impl From<TapError> for Error {
+    fn from(refusal: TapError) -> Error {
         Error::Stream(refusal)
     }
 }
@@ -78,14 +78,14 @@ impl fmt::Display for Error {
             Error::Missing(name) => write!(f, "the object {name} is missing"),
             Error::Damaged(name) => write!(f, "the object {name} is damaged"),
             Error::Refused(name, why) => write!(f, "the object {name} cannot be read: {why}"),
-            Error::Stream(TapRefusal::Wait) => f.write_str("it waits for its disk or its replicas"),
-            Error::Stream(TapRefusal::Elsewhere) => {
+            Error::Stream(TapError::Wait) => f.write_str("it waits for its disk or its replicas"),
+            Error::Stream(TapError::Elsewhere) => {
                 f.write_str("it is offline, or has left this server")
             }
-            Error::Stream(TapRefusal::Detached) => {
+            Error::Stream(TapError::Detached) => {
                 f.write_str("it changes faster than the archive can follow")
             }
-            Error::Stream(TapRefusal::Damaged(at)) => write!(
+            Error::Stream(TapError::Damaged(at)) => write!(
                 f,
                 "its message {at} is damaged, and must be deleted or repaired"
             ),

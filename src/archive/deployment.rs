@@ -115,7 +115,7 @@ impl Deployment {
     }
 
     pub fn streams(&self) -> Result<Vec<u64>, Error> {
-        let folders = self.bucket.folders(&self.whole_name(STREAMS))?;
+        let folders = self.bucket.folders(&self.full_name(STREAMS))?;
         Ok(folders.iter().filter_map(|it| names::number(it)).collect())
     }
 
@@ -130,7 +130,7 @@ impl Deployment {
     }
 
     fn stream_objects(&self, folder: &str) -> Result<BTreeMap<u64, StreamObjects>, Error> {
-        let whole = self.whole_name(&format!("{STREAMS}{folder}"));
+        let whole = self.full_name(&format!("{STREAMS}{folder}"));
         let mut all: BTreeMap<u64, StreamObjects> = BTreeMap::new();
         for listed in self.bucket.list(&whole, usize::MAX)? {
             let path = format!("{folder}{}", listed.name);
@@ -163,7 +163,7 @@ impl Deployment {
 
     /// Returns the stores that have written a checkpoint.
     pub(crate) fn stores(&self) -> Result<Vec<u64>, Error> {
-        let folders = self.bucket.folders(&self.whole_name(CHECKPOINTS))?;
+        let folders = self.bucket.folders(&self.full_name(CHECKPOINTS))?;
         Ok(folders.iter().filter_map(|it| names::number(it)).collect())
     }
 
@@ -191,7 +191,7 @@ impl Deployment {
         } else {
             usize::MAX
         };
-        let listed = self.bucket.list(&self.whole_name(folder), enough)?;
+        let listed = self.bucket.list(&self.full_name(folder), enough)?;
         let all = listed.iter().filter_map(|it| parse(&it.name));
         let kept = all.filter(|(_, writer)| !self.discarded.contains(writer));
         let mut names: Vec<N> = kept.map(|(name, _)| name).collect();
@@ -238,7 +238,7 @@ impl Deployment {
         folder: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Vec<(T, u64)>, Error> {
-        let listed = self.bucket.list(&self.whole_name(folder), usize::MAX)?;
+        let listed = self.bucket.list(&self.full_name(folder), usize::MAX)?;
         let mut all: Vec<_> = listed
             .iter()
             .filter_map(|it| Some((parse(&it.name)?, it.modified)))
@@ -260,13 +260,13 @@ impl Deployment {
     }
 
     pub(crate) fn put(&self, path: &str, content: &[u8]) -> Result<(), Error> {
-        let name = self.whole_name(path);
+        let name = self.full_name(path);
         self.bucket
             .put(&name, &frames::seal(&self.key, &name, content))
     }
 
     pub(crate) fn put_bundle(&self, path: &str, parts: &bundles::Parts) -> Result<(), Error> {
-        let name = self.whole_name(path);
+        let name = self.full_name(path);
         self.bucket.put(&name, &parts.seal(&self.key, &name))
     }
 
@@ -276,7 +276,7 @@ impl Deployment {
     }
 
     pub(crate) fn get(&self, path: &str) -> Result<Vec<u8>, Error> {
-        let name = self.whole_name(path);
+        let name = self.full_name(path);
         let open = |object| {
             if path.starts_with(BUNDLES) {
                 bundles::open(&self.key, &name, object)
@@ -296,7 +296,7 @@ impl Deployment {
     }
 
     pub(crate) fn get_range(&self, path: &str, range: Range<usize>) -> Result<Vec<u8>, Error> {
-        self.bucket.get_range(&self.whole_name(path), range)
+        self.bucket.get_range(&self.full_name(path), range)
     }
 
     /// Calls `take` with the index and content of each object in order, downloading ahead.
@@ -345,7 +345,7 @@ impl Deployment {
             return Ok(());
         };
         let fetch = |path: &String| {
-            let name = self.whole_name(path);
+            let name = self.full_name(path);
             if cache.wants(&name) {
                 cache.put(&name, &self.bucket.get(&name)?);
             }
@@ -358,18 +358,18 @@ impl Deployment {
     }
 
     pub(crate) fn delete(&self, path: &str) -> Result<(), Error> {
-        self.bucket.delete(&self.whole_name(path))
+        self.bucket.delete(&self.full_name(path))
     }
 
     pub(crate) fn damaged(&self, path: &str) -> Error {
-        Error::Damaged(self.whole_name(path))
+        Error::Damaged(self.full_name(path))
     }
 
     pub(crate) fn missing(&self, path: &str) -> Error {
-        Error::Missing(self.whole_name(path))
+        Error::Missing(self.full_name(path))
     }
 
-    pub(crate) fn whole_name(&self, path: &str) -> String {
+    pub(crate) fn full_name(&self, path: &str) -> String {
         format!("{:016x}/{path}", self.id)
     }
 }

@@ -3,11 +3,11 @@
 use crate::bucket::Error;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::tap::{Catalog, Chunk, TapRefusal, TapRequest, TappedStream};
+use trunkline_log::tap::{Catalog, Chunk, TapError, TapRequest, TappedStream};
 
 pub trait Host {
     /// Sends a request to the stream with this number, and blocks until its shard responds.
-    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapRefusal>;
+    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapError>;
 
     /// Sleeps briefly before a request is retried.
     fn pause(&self);
@@ -31,7 +31,7 @@ pub trait Host {
 
 /// A snapshot of a server's streams and catalog.
 #[derive(Debug)]
-pub struct Census {
+pub struct StreamListing {
     /// The wall-clock time just before the streams were listed.
     pub time: u64,
     /// The streams that the server is responsible for.

@@ -40,7 +40,7 @@ mod upload;
 pub mod verify;
 
 pub use bucket::{Bucket, Error, Listed, content_md5};
-pub use host::{Census, Host, Settings};
+pub use host::{Host, Settings, StreamListing};
 
 #[cfg(test)]
 mod tests;

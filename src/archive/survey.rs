@@ -38,22 +38,22 @@ pub struct Survey {
 
 /// The state of one stream according to the bucket and the checkpoints.
 #[derive(Clone, Debug)]
-pub struct Finding {
+pub struct StreamFinding {
     pub number: u64,
     pub account: String,
     pub name: String,
     /// Oldest first.
     pub manifests: Vec<ManifestName>,
     /// For a stream that has ended, the last point before its end.
-    pub reached: Option<Reached>,
-    pub standing: Standing,
+    pub reached: Option<ReachablePoint>,
+    pub standing: ArchiveStatus,
     /// Messages that no user removed, but that only earlier points have.
     pub losses: Vec<ArchivedLoss>,
 }
 
 /// A stream's last reachable point.
 #[derive(Clone, Debug)]
-pub struct Reached {
+pub struct ReachablePoint {
     pub place: Place,
     pub time: u64,
     pub messages: u64,
@@ -66,7 +66,7 @@ pub struct Reached {
 /// A stream's archive status. Unless stated otherwise, the value is the time up to which the
 /// archive is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum ArchiveStatus {
     Whole(u64),
     /// The stream has no point yet. It was created at this time, just before the target time.
     New(u64),
@@ -87,9 +87,9 @@ pub enum Standing {
     Superseded,
 }
 
-impl Standing {
+impl ArchiveStatus {
     pub fn is_gap(self) -> bool {
-        use Standing::{Behind, Broken, Gone, Missing, Unknown};
+        use ArchiveStatus::{Behind, Broken, Gone, Missing, Unknown};
         matches!(
             self,
             Behind(_) | Broken(_) | Missing(_) | Gone(_) | Unknown(_)
@@ -98,7 +98,7 @@ impl Standing {
 
     /// Whether a restore brings the stream back.
     pub fn is_restored(self) -> bool {
-        use Standing::{Behind, Broken, Gone, Unknown, Whole};
+        use ArchiveStatus::{Behind, Broken, Gone, Unknown, Whole};
         matches!(
             self,
             Whole(_) | Behind(_) | Broken(_) | Gone(_) | Unknown(_)
@@ -107,14 +107,14 @@ impl Standing {
 }
 
 /// Returns the time up to which all the streams are complete, or `None` if any has a gap or a loss.
-pub fn whole_until(findings: &[Finding]) -> Option<u64> {
+pub fn whole_until(findings: &[StreamFinding]) -> Option<u64> {
     if findings.iter().any(|it| !it.losses.is_empty()) {
         return None;
     }
     findings
         .iter()
         .try_fold(u64::MAX, |until, it| match it.standing {
-            Standing::Whole(own) | Standing::New(own) => Some(until.min(own)),
+            ArchiveStatus::Whole(own) | ArchiveStatus::New(own) => Some(until.min(own)),
             other => (!other.is_gap()).then_some(until),
         })
 }
@@ -216,11 +216,11 @@ impl Survey {
     pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = (u64, &Record, Option<u64>)> {
         self.expected.iter().filter_map(|(&number, record)| {
             let upload = self.uploads(number).max_by_key(|it| it.whole_until);
-            let reached = upload.map(Reached::of_upload);
+            let reached = upload.map(ReachablePoint::of_upload);
             match self.judge(number, reached.as_ref()) {
                 _ if record.is_excluded => None,
-                Standing::Behind(until) => Some((number, record, Some(until))),
-                Standing::Missing(_) => Some((number, record, None)),
+                ArchiveStatus::Behind(until) => Some((number, record, Some(until))),
+                ArchiveStatus::Missing(_) => Some((number, record, None)),
                 _ => None,
             }
         })
@@ -232,7 +232,7 @@ impl Survey {
         &self,
         reader: &mut Reader<'_>,
         reads_points: bool,
-    ) -> Result<Vec<Finding>, Error> {
+    ) -> Result<Vec<StreamFinding>, Error> {
         let mut objects = reader.deployment.all_stream_objects()?;
         for number in self.expected.keys() {
             objects.entry(*number).or_default();
@@ -261,7 +261,7 @@ impl Survey {
         &self,
         reader: &mut Reader<'_>,
         is_wanted: &dyn Fn(&str, &str) -> bool,
-    ) -> Result<Vec<Finding>, Error> {
+    ) -> Result<Vec<StreamFinding>, Error> {
         let expected = self.expected.iter();
         let mut numbers: Vec<u64> = expected
             .filter(|it| is_wanted(&it.1.account, &it.1.name))
@@ -298,8 +298,8 @@ impl Survey {
     fn settle(
         &self,
         reader: &mut Reader<'_>,
-        mut all: Vec<Finding>,
-    ) -> Result<Vec<Finding>, Error> {
+        mut all: Vec<StreamFinding>,
+    ) -> Result<Vec<StreamFinding>, Error> {
         supersede(&mut all);
         let times = all.iter().filter_map(|it| Some(it.reached.as_ref()?.time));
         let latest = times.max().unwrap_or(0);
@@ -310,8 +310,8 @@ impl Survey {
                 .lacks_checkpoint_for(latest)
         {
             for one in &mut all {
-                if let Standing::Whole(time) | Standing::Behind(time) = one.standing {
-                    one.standing = Standing::Unknown(time);
+                if let ArchiveStatus::Whole(time) | ArchiveStatus::Behind(time) = one.standing {
+                    one.standing = ArchiveStatus::Unknown(time);
                 }
             }
         }
@@ -340,20 +340,20 @@ impl Survey {
         number: u64,
         objects: &StreamObjects,
         reads_points: bool,
-    ) -> Result<Option<Finding>, Error> {
+    ) -> Result<Option<StreamFinding>, Error> {
         self.uploads(number).for_each(|it| reader.learn(it));
         let manifests = self.manifests(reader.deployment, number, objects);
         let record = self.expected.get(&number);
         let (account, name) = record
             .map(|it| (it.account.clone(), it.name.clone()))
             .unwrap_or_default();
-        let mut own = Finding {
+        let mut own = StreamFinding {
             number,
             account,
             name,
             manifests,
             reached: None,
-            standing: Standing::Excluded,
+            standing: ArchiveStatus::Excluded,
             losses: Vec::new(),
         };
         let past = own.manifests.iter().rposition(|it| it.time <= self.at);
@@ -376,7 +376,7 @@ impl Survey {
                 .filter(|_| reads_points)
                 .map_or(ends[0].time, |it| it.time);
             if let Some(point) = reader.point(last, at)? {
-                own.reached = Some(Reached::of_point(&point));
+                own.reached = Some(ReachablePoint::of_point(&point));
                 own.losses = losses::find(reader, points, &point)?;
                 own.account = point.inventory.account;
                 own.name = point.inventory.stream;
@@ -385,9 +385,9 @@ impl Survey {
             // A stream that was temporarily excluded gets points again.
             let is_back = end.time.saturating_add(self.slack()) < self.newest().unwrap_or(0);
             own.standing = match record {
-                Some(record) if record.is_excluded => Standing::Excluded,
-                Some(_) if is_back => Standing::Missing(end.time),
-                _ => Standing::Deleted(ends[0].time),
+                Some(record) if record.is_excluded => ArchiveStatus::Excluded,
+                Some(_) if is_back => ArchiveStatus::Missing(end.time),
+                _ => ArchiveStatus::Deleted(ends[0].time),
             };
             return Ok(Some(own));
         }
@@ -397,7 +397,7 @@ impl Survey {
         if own.reached.is_none()
             && let Some(point) = reader.point(points, self.at)?
         {
-            own.reached = Some(Reached::of_point(&point));
+            own.reached = Some(ReachablePoint::of_point(&point));
             own.losses = losses::find(reader, points, &point)?;
             own.account = point.inventory.account;
             own.name = point.inventory.stream;
@@ -432,8 +432,8 @@ impl Survey {
             own.manifests.last(),
         ) {
             // A stream leaves the catalog before its end marker is written.
-            (Standing::Gone(_), Some(end)) if end.kind == ManifestKind::End => {
-                Standing::Deleted(end.time)
+            (ArchiveStatus::Gone(_), Some(end)) if end.kind == ManifestKind::End => {
+                ArchiveStatus::Deleted(end.time)
             }
             (standing, _) => standing,
         };
@@ -472,7 +472,7 @@ impl Survey {
         reader: &mut Reader<'_>,
         manifests: &[ManifestName],
         objects: &StreamObjects,
-    ) -> Result<Option<Reached>, Error> {
+    ) -> Result<Option<ReachablePoint>, Error> {
         let is_there = |name: &&ManifestName| objects.manifests.iter().any(|it| it.0 == **name);
         let Some(name) = manifests.last().filter(is_there) else {
             return Ok(None);
@@ -487,29 +487,29 @@ impl Survey {
         let there = reader.window(name, self.at)?;
         let there = there.iter().filter(|it| upload.bundles.contains(it.number));
         let is_whole = upload.segments.is_some() && there.count() as u64 == upload.bundles.len();
-        Ok(is_whole.then(|| Reached::of_upload(upload)))
+        Ok(is_whole.then(|| ReachablePoint::of_upload(upload)))
     }
 
-    fn judge(&self, number: u64, reached: Option<&Reached>) -> Standing {
+    fn judge(&self, number: u64, reached: Option<&ReachablePoint>) -> ArchiveStatus {
         let record = self.expected.get(&number);
         let (Some(target), slack) = (self.target(), self.slack()) else {
             return match reached {
-                Some(Reached {
+                Some(ReachablePoint {
                     broken_after: Some(time),
                     ..
-                }) => Standing::Broken(*time),
-                _ => Standing::Unknown(reached.map_or(0, |it| it.time)),
+                }) => ArchiveStatus::Broken(*time),
+                _ => ArchiveStatus::Unknown(reached.map_or(0, |it| it.time)),
             };
         };
         let mut past = self.uploads(number).filter(|it| it.time <= self.at);
         let Some(reached) = reached else {
             let created = record.map_or(0, |it| it.created);
             return match record {
-                Some(record) if record.is_excluded => Standing::Excluded,
+                Some(record) if record.is_excluded => ArchiveStatus::Excluded,
                 _ if past.next().is_none() && created.saturating_add(slack) >= target => {
-                    Standing::New(created.min(target))
+                    ArchiveStatus::New(created.min(target))
                 }
-                _ => Standing::Missing(created),
+                _ => ArchiveStatus::Missing(created),
             };
         };
         let own = reached.place;
@@ -521,7 +521,7 @@ impl Survey {
             }
         };
         if reached.broken_after.is_some() || record.is_some() && past.any(is_lost) {
-            return Standing::Broken(reached.broken_after.unwrap_or(reached.time));
+            return ArchiveStatus::Broken(reached.broken_after.unwrap_or(reached.time));
         }
         let confirmed = self.uploads(number).filter(|it| it.place() == own);
         let until = confirmed
@@ -531,17 +531,19 @@ impl Survey {
         let is_recent = until.saturating_add(slack) >= target;
         let is_known = || self.last_ones().any(|it| it.records.contains_key(&number));
         match record {
-            Some(record) if record.is_excluded => Standing::Excluded,
-            Some(_) if is_recent || self.is_idle(number, own, target) => Standing::Whole(until),
-            Some(_) => Standing::Behind(until),
+            Some(record) if record.is_excluded => ArchiveStatus::Excluded,
+            Some(_) if is_recent || self.is_idle(number, own, target) => {
+                ArchiveStatus::Whole(until)
+            }
+            Some(_) => ArchiveStatus::Behind(until),
             // No checkpoint has been written since the stream was created.
             None if reached.time.saturating_add(slack) >= self.newest().unwrap_or(0)
                 && !is_known() =>
             {
-                Standing::Whole(until)
+                ArchiveStatus::Whole(until)
             }
-            None if reached.last == 0 => Standing::Superseded,
-            None => Standing::Gone(until),
+            None if reached.last == 0 => ArchiveStatus::Superseded,
+            None => ArchiveStatus::Gone(until),
         }
     }
 
@@ -561,9 +563,9 @@ impl Survey {
     }
 }
 
-impl Reached {
-    fn of_point(point: &Point) -> Reached {
-        Reached {
+impl ReachablePoint {
+    fn of_point(point: &Point) -> ReachablePoint {
+        ReachablePoint {
             place: point.place.expect("a reader has found it"),
             time: point.time,
             messages: point.inventory.alive.len(),
@@ -573,8 +575,8 @@ impl Reached {
         }
     }
 
-    fn of_upload(upload: &Upload) -> Reached {
-        Reached {
+    fn of_upload(upload: &Upload) -> ReachablePoint {
+        ReachablePoint {
             place: upload.place(),
             time: upload.time,
             messages: upload.messages,
@@ -594,9 +596,9 @@ fn follows(one: &ManifestName, other: &ManifestName) -> bool {
 /// Resolves duplicate stream names within an account: an expected stream supersedes one that is
 /// gone, and a later one supersedes an earlier one. Unless a user deleted the superseded stream,
 /// its messages count as a loss.
-fn supersede(all: &mut [Finding]) {
-    let rank = |it: &Finding| {
-        let is_gone = matches!(it.standing, Standing::Gone(_));
+fn supersede(all: &mut [StreamFinding]) {
+    let rank = |it: &StreamFinding| {
+        let is_gone = matches!(it.standing, ArchiveStatus::Gone(_));
         (!is_gone, it.reached.as_ref().map(|it| it.time), it.number)
     };
     let mut best = BTreeMap::new();
@@ -608,7 +610,7 @@ fn supersede(all: &mut [Finding]) {
     }
     for one in all.iter_mut().filter(|it| it.standing.is_restored()) {
         if best[&(one.account.clone(), one.name.clone())] != rank(one) {
-            one.standing = Standing::Superseded;
+            one.standing = ArchiveStatus::Superseded;
             let is_deleted = (one.manifests.last()).is_some_and(|it| it.kind == ManifestKind::End);
             let reached = one.reached.as_ref();
             if let Some(reached) = reached.filter(|it| it.messages > 0 && !is_deleted) {

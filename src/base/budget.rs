@@ -8,7 +8,7 @@
 //! Invariant: a budget only limits starting work. Work that has started runs to completion, so a
 //! budget can be overdrawn by one operation. Other limits bound each operation.
 
-use super::limits::{BUDGET_UNLIMITED, HELPING_STEPS};
+use super::limits::{BUDGET_UNLIMITED, TIME_SLICE_STEPS};
 use std::cell::Cell;
 
 /// The remaining steps.
@@ -172,7 +172,7 @@ pub mod price {
     pub const TRACE_STEP: usize = 64;
     /// A traced message. Its event is published after the connection's time slice and may have many
     /// subscribers, so it uses up the whole slice.
-    pub const TRACE: usize = super::HELPING_STEPS as usize;
+    pub const TRACE: usize = super::TIME_SLICE_STEPS as usize;
     /// Cost multiplier for delivering an event. The server's own messages are never paused, so they
     /// use fresh memory and are sent without a budget.
     pub const EVENT_FACTOR: usize = 4;

@@ -42,7 +42,7 @@ pub fn decode(body: &[u8]) -> Result<Value, String> {
         // A decoder treats text after a value as the next value.
         let text = go_text(&error, &body)
             .replace("after top-level value", "looking for beginning of value");
-        let (before, _) = split_at_mistake(&error, &body);
+        let (before, _) = split_at_error(&error, &body);
         format!("{text} at offset {}", before.len() + 1)
     })
 }
@@ -53,7 +53,7 @@ fn go_text(error: &Error, body: &str) -> String {
     }
     let text = error.to_string();
     let (mistake, _) = text.split_once(" at line ").unwrap_or((&text, ""));
-    let (before, wrong) = split_at_mistake(error, body);
+    let (before, wrong) = split_at_error(error, body);
     let context = match (mistake, wrong) {
         ("expected value", _) | ("trailing comma", ']') => "looking for beginning of value",
         ("key must be a string" | "trailing comma", _) => {
@@ -80,7 +80,7 @@ fn go_text(error: &Error, body: &str) -> String {
 }
 
 /// Returns the text before the character that caused `error`, and that character.
-fn split_at_mistake<'a>(error: &Error, body: &'a str) -> (&'a str, char) {
+fn split_at_error<'a>(error: &Error, body: &'a str) -> (&'a str, char) {
     let lines = body
         .split_inclusive('\n')
         .take(error.line().saturating_sub(1));

@@ -18,12 +18,12 @@ use hashbrown::HashTable;
 pub struct KeyTable {
     slots: HashTable<TaggedKey>,
     /// The previous table, until all its keys have migrated.
-    before: Option<Box<Before>>,
+    before: Option<Box<OldTable>>,
 }
 
 /// A table whose keys are migrating to its successor.
 #[derive(Debug)]
-struct Before {
+struct OldTable {
     slots: HashTable<TaggedKey>,
     /// All buckets before this one are empty.
     bucket: usize,
@@ -38,10 +38,10 @@ struct TaggedKey {
 /// A table with at most this many buckets is never shrunk.
 const SMALL: usize = 64;
 /// A table with fewer buckets is rehashed in one go, which takes less than 100 µs.
-const AT_ONCE: usize = 8192;
+const INCREMENTAL_BUCKETS_MIN: usize = 8192;
 /// Number of keys migrated per change. The new table has capacity for twice the keys, so migration
 /// ends long before it is full. Both tables use memory until then.
-const MOVED: usize = 32;
+const KEYS_MOVED_PER_CHANGE: usize = 32;
 
 impl KeyTable {
     pub fn new() -> KeyTable {
@@ -72,7 +72,9 @@ impl KeyTable {
         if self.before.is_some() {
             self.move_some();
         }
-        if self.slots.len() == self.slots.capacity() && self.slots.num_buckets() >= AT_ONCE {
+        if self.slots.len() == self.slots.capacity()
+            && self.slots.num_buckets() >= INCREMENTAL_BUCKETS_MIN
+        {
             self.replace();
         }
         self.put(TaggedKey {
@@ -107,7 +109,7 @@ impl KeyTable {
         let len = self.slots.len();
         let buckets = self.slots.num_buckets();
         if buckets > SMALL && len * 8 < buckets && self.before.is_none() {
-            if buckets < AT_ONCE {
+            if buckets < INCREMENTAL_BUCKETS_MIN {
                 self.slots.shrink_to(len * 2, |slot| spread(slot.tag));
             } else {
                 self.replace();
@@ -120,7 +122,7 @@ impl KeyTable {
     pub fn pop(&mut self) -> Option<u32> {
         if self.before.is_none() && !self.slots.is_empty() {
             let slots = std::mem::take(&mut self.slots);
-            self.before = Some(Box::new(Before { slots, bucket: 0 }));
+            self.before = Some(Box::new(OldTable { slots, bucket: 0 }));
         }
         let before = self.before.as_mut()?;
         let popped = before.pop();
@@ -155,13 +157,13 @@ impl KeyTable {
         }
         let slots = HashTable::with_capacity(self.slots.len() * 2);
         let slots = std::mem::replace(&mut self.slots, slots);
-        self.before = Some(Box::new(Before { slots, bucket: 0 }));
+        self.before = Some(Box::new(OldTable { slots, bucket: 0 }));
     }
 
     #[cold]
     #[inline(never)]
     fn move_some(&mut self) {
-        for _ in 0..MOVED {
+        for _ in 0..KEYS_MOVED_PER_CHANGE {
             let Some(slot) = self.before.as_mut().and_then(|before| before.pop()) else {
                 break;
             };
@@ -171,7 +173,7 @@ impl KeyTable {
     }
 }
 
-impl Before {
+impl OldTable {
     #[cold]
     #[inline(never)]
     fn find(&self, tag: u32, is_it: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
@@ -277,10 +279,17 @@ mod tests {
         let mut look = |table: &KeyTable, buckets: usize| {
             let now = table.before.as_ref().map_or(0, |before| before.slots.len());
             let has_begun = table.slots.num_buckets() != buckets;
-            assert!(has_begun || left <= now + MOVED + 1, "{left} to {now}");
+            assert!(
+                has_begun || left <= now + KEYS_MOVED_PER_CHANGE + 1,
+                "{left} to {now}"
+            );
             // A large table that resizes leaves its keys in the old table.
-            assert!(!has_begun || buckets < AT_ONCE || now + MOVED >= table.len());
-            replaced += u32::from(has_begun && buckets >= AT_ONCE);
+            assert!(
+                !has_begun
+                    || buckets < INCREMENTAL_BUCKETS_MIN
+                    || now + KEYS_MOVED_PER_CHANGE >= table.len()
+            );
+            replaced += u32::from(has_begun && buckets >= INCREMENTAL_BUCKETS_MIN);
             left = now;
         };
         for key in 0..200_000 {
@@ -317,6 +326,6 @@ mod tests {
             table.price_of_growth() > 0
         });
         let dear: Vec<u32> = dear.collect();
-        assert_eq!((dear[0], dear.len()), (7168, 7168 / MOVED));
+        assert_eq!((dear[0], dear.len()), (7168, 7168 / KEYS_MOVED_PER_CHANGE));
     }
 }

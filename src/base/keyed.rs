@@ -25,7 +25,7 @@ use std::sync::LazyLock;
 pub struct Keyed(SeedableRandomState);
 
 /// The default per-table seed and the shared seed, both from the kernel's random numbers.
-static OF_THE_PROCESS: LazyLock<(u64, SharedSeed)> = LazyLock::new(|| {
+static PROCESS_SEEDS: LazyLock<(u64, SharedSeed)> = LazyLock::new(|| {
     let random = RandomState::new();
     (random.hash_one(0), SharedSeed::from_u64(random.hash_one(1)))
 });
@@ -46,7 +46,7 @@ impl Keyed {
         let shared = if IS_REPEATABLE.get() {
             SharedSeed::global_fixed()
         } else {
-            &OF_THE_PROCESS.1
+            &PROCESS_SEEDS.1
         };
         // Mix the seed, so that similar seeds, such as a number and its complement, give unrelated
         // tables.
@@ -69,7 +69,7 @@ impl Default for Keyed {
         if IS_REPEATABLE.get() {
             Keyed::with_seed(0)
         } else {
-            Keyed::with_seed(OF_THE_PROCESS.0)
+            Keyed::with_seed(PROCESS_SEEDS.0)
         }
     }
 }

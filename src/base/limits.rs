@@ -42,7 +42,7 @@ pub const CACHED_SUBJECT_BYTES_MAX: usize = 512;
 
 /// How often a shard frees unneeded memory. Cached lookup results that were unused for 30 seconds
 /// are evicted.
-pub const GIVE_BACK_EVERY: Duration = Duration::from_secs(1);
+pub const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Capacity, in entries, that a scratch list retains between lookups.
 pub const SCRATCH_KEPT: usize = 1 << 14;
@@ -62,7 +62,7 @@ pub const QUEUE_GROUPS_MAX: usize = 16_384;
 /// Maximum number of identical subscriptions on one connection. Each gets its own copy of a
 /// message, and delivering one message is not interruptible. This many copies take 1 ms.
 /// nats-server has no limit.
-pub const TWINS_MAX: usize = 1 << 16;
+pub const IDENTICAL_SUBSCRIPTIONS_MAX: usize = 1 << 16;
 
 /// Maximum number of trie nodes that one lookup may visit in one layer of an account, which takes
 /// at most 1 ms. A million patterns `device.<id>.*` need 4 nodes. Only patterns that mix literals
@@ -119,7 +119,7 @@ pub const PAUSE: Duration = Duration::from_millis(1);
 
 /// Near the consumer's limit, a publisher stalls for 1 ms per this many bytes. That is 6.5 MB/s, as
 /// in nats-server, which waits 10 ms per 64 KiB read.
-pub const STALL_BYTES_A_MILLI: u64 = 6554;
+pub const STALL_BYTES_PER_MILLI: u64 = 6554;
 
 /// Maximum duration of one such stall, in milliseconds.
 pub const STALL_MILLIS_MAX: u8 = 200;
@@ -181,7 +181,7 @@ pub const CLOSED_CONNECTION_BYTES: usize = 1024;
 
 /// Maximum number of paused publishers that an outbox tracks. The pauses of any others end by
 /// timeout.
-pub const FEEDERS_MAX: usize = 64;
+pub const PAUSED_PUBLISHERS_MAX: usize = 64;
 
 /// Maximum number of service imports that a request may pass through. Beyond it, the request fails
 /// as if it had no responders. nats-server allows 1,024. Each import adds a frame to the shard's
@@ -228,7 +228,7 @@ pub const RELAYED_PARCELS_MAX: usize = 64;
 /// Maximum input buffered for a client while its password is being verified. The shard does not
 /// read from the client meanwhile, and its receive buffers total half of this, so everything that
 /// has already arrived fits.
-pub const UNPROVEN_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const UNAUTHENTICATED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Maximum number of queued password checks. At 60 ms each, the last one from a single address
 /// would wait 30 seconds, longer than any client does.
@@ -278,18 +278,18 @@ pub const SEND_BYTES: usize = 4 * 1024 * 1024;
 pub const SEND_BYTES_BEHIND: usize = 3 * 512 * 1024;
 
 /// Bytes that a waiting outbox sends before yielding to the next. Equals the usual `max_payload`.
-pub const SEND_HELPING_BYTES: usize = 1024 * 1024;
+pub const SEND_QUANTUM_BYTES: usize = 1024 * 1024;
 
 /// Steps that one turn spends on parcels from other shards, about 0.5 ms.
 pub const DRAIN_STEPS: u32 = 65_536;
 
 /// A connection's time slice per turn, in steps. Its remaining input waits until all other
 /// connections have had theirs.
-pub const HELPING_STEPS: u32 = 16_384;
+pub const TIME_SLICE_STEPS: u32 = 16_384;
 
 /// If one operation stretches a time slice to this many steps, the next turn serves only quiet
 /// clients.
-pub const LONG_HELPING_STEPS: u32 = 2 * INGEST_STEPS;
+pub const LONG_TIME_SLICE_STEPS: u32 = 2 * INGEST_STEPS;
 
 /// Steps that one turn spends on chores, about 0.25 ms.
 pub const CHORE_STEPS: u32 = 32_768;

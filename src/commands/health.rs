@@ -26,7 +26,7 @@ use trunkline_net::https;
 use trunkline_server::supervisor::config_file;
 
 /// Timeout for connecting and for the response.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of bytes of an error response to print.
 const SHOWN_BYTES_MAX: u64 = 1024;
 
@@ -66,8 +66,8 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
         }
     };
     let verdict = match arguments.get_one::<String>("url") {
-        Some(url) => ask_page(&page_url(url), arguments.get_flag("k")),
-        None => options_of_running_server(identity).and_then(|options| ask_server(&options)),
+        Some(url) => check_url(&page_url(url), arguments.get_flag("k")),
+        None => options_of_running_server(identity).and_then(|options| check_server(&options)),
     };
     match verdict {
         Ok(()) => {
@@ -120,7 +120,7 @@ fn options_of_running_server(identity: &Identity) -> Result<Options, String> {
     }
 }
 
-fn ask_server(options: &Options) -> Result<(), String> {
+fn check_server(options: &Options) -> Result<(), String> {
     let ports = [
         ("http", options.monitor_port),
         ("https", options.monitor_https_port),
@@ -142,16 +142,16 @@ fn ask_server(options: &Options) -> Result<(), String> {
         };
         // Skip verification: the certificate is for the server's public name, and the request
         // contains no secret.
-        return ask_page(&(page_url(&base) + query), true);
+        return check_url(&(page_url(&base) + query), true);
     }
     if let Some(path) = &options.unix_socket {
-        return greet_at_socket(path).map_err(|error| format!("{}: {error}", path.display()));
+        return check_unix_socket(path).map_err(|error| format!("{}: {error}", path.display()));
     }
     if options.port == 0 {
         return Err("the server has no fixed port; name a URL".to_owned());
     }
     let address = local_address(&options.host, options.port);
-    greet_at_port(&address, options).map_err(|error| format!("{address}: {error}"))
+    check_client_port(&address, options).map_err(|error| format!("{address}: {error}"))
 }
 
 /// Returns the address at which this machine can reach a listener. A listener on the unspecified
@@ -164,9 +164,9 @@ fn local_address(host: &str, port: u16) -> String {
     }
 }
 
-fn ask_page(url: &str, insecure: bool) -> Result<(), String> {
+fn check_url(url: &str, insecure: bool) -> Result<(), String> {
     let config = ureq::Agent::config_builder()
-        .timeout_global(Some(ANSWER_MAX))
+        .timeout_global(Some(RESPONSE_TIMEOUT))
         // Docker passes its proxy settings to every container, but the proxy cannot reach the
         // server.
         .proxy(None)
@@ -194,10 +194,10 @@ fn ask_page(url: &str, insecure: bool) -> Result<(), String> {
     Err(format!("{url}: status {status}: {}", body.trim()))
 }
 
-fn greet_at_port(address: &str, options: &Options) -> io::Result<()> {
+fn check_client_port(address: &str, options: &Options) -> io::Result<()> {
     let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in address.to_socket_addrs()? {
-        connected = connected.or_else(|_| TcpStream::connect_timeout(&address, ANSWER_MAX));
+        connected = connected.or_else(|_| TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT));
     }
     let stream = connected?;
     let tls = options.tls.as_ref();
@@ -206,13 +206,13 @@ fn greet_at_port(address: &str, options: &Options) -> io::Result<()> {
         // The server waits for the client to send first, so there is no INFO to read.
         return Ok(());
     }
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     expect_info(stream)
 }
 
-fn greet_at_socket(path: &Path) -> io::Result<()> {
+fn check_unix_socket(path: &Path) -> io::Result<()> {
     let stream = UnixStream::connect(path)?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     expect_info(stream)
 }
 

@@ -109,7 +109,7 @@ mod tests {
             let members = Members([1, 2].map(voter).into());
             Group::new(identity, Peer(member), members, None, member)
         });
-        pair[0].begin_alone(Now::ZERO);
+        pair[0].campaign_as_sole_voter(Now::ZERO);
         talk(&mut pair, Now::ZERO);
 
         let mut now = Now::ZERO.after(10 * DELAY);

@@ -26,7 +26,7 @@ pub(super) struct Election {
 
 impl Group {
     /// The election priority of a member. Lower values campaign earlier.
-    pub(super) fn place_of(&self, id: u64) -> (bool, u64) {
+    pub(super) fn election_priority_of(&self, id: u64) -> (bool, u64) {
         (id != self.node.raft.vote, id)
     }
 
@@ -121,12 +121,12 @@ impl Group {
             return request.from == raft.vote;
         }
         if raft.leader_id == raft::INVALID_ID
-            && self.place_of(request.from) < self.place_of(raft.id)
+            && self.election_priority_of(request.from) < self.election_priority_of(raft.id)
             && raft.raft_log.is_up_to_date(request.index, request.log_term)
         {
             let term = raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
-            self.timers.stand_back(term, now);
+            self.timers.yield_to_candidate(term, now);
         }
         true
     }

@@ -96,7 +96,7 @@ impl PeerLiveness {
         }
     }
 
-    pub fn note_beat(&self, is_disk_stalled: bool, now: Now) {
+    pub fn record_heartbeat(&self, is_disk_stalled: bool, now: Now) {
         let Some(seen) = &self.0 else { return };
         seen.beat_at.fetch_max(now.nanos(), Relaxed);
         seen.is_disk_stalled.store(is_disk_stalled, Relaxed);

@@ -287,7 +287,7 @@ mod tests {
             let members = Members([1, 2, 3, 4].map(voter).into());
             Group::new(identity, Peer(member), members, None, member)
         });
-        all[0].begin_alone(Now::ZERO);
+        all[0].campaign_as_sole_voter(Now::ZERO);
         (0..24).for_each(|turn| speak(all, turn % 3));
         all[0].propose_members(&Members([1, 2, 3].map(voter).into()), Now::ZERO);
         (0..3).for_each(|place| speak(all, place));

@@ -42,7 +42,7 @@ use trunkline_log::DiskSpace;
 pub struct Budget {
     disk: Arc<DiskSpace>,
     limit: AtomicU64,
-    /// Indexed by [`Use`].
+    /// Indexed by [`MemoryUse`].
     counts: [AtomicU64; USES],
     /// When a leader on this server last committed together with other servers, in nanoseconds.
     committed_at: AtomicU64,
@@ -50,7 +50,7 @@ pub struct Budget {
 
 /// The categories of a member's memory usage.
 #[derive(Clone, Copy, Debug)]
-enum Use {
+enum MemoryUse {
     /// A leader's entries, and entries that a follower has written but does not know to be
     /// committed.
     Shared,
@@ -64,14 +64,14 @@ enum Use {
     Snapshots,
 }
 
-const USES: usize = Use::Snapshots as usize + 1;
+const USES: usize = MemoryUse::Snapshots as usize + 1;
 
 /// One member's share of the budget. A member without a budget, such as the meta group's, is
 /// accounted on its own.
 #[derive(Debug)]
 pub(super) struct BudgetShare {
     budget: Option<Arc<Budget>>,
-    /// Indexed by [`Use`]: the actual bytes, and the bytes reported to the budget.
+    /// Indexed by [`MemoryUse`]: the actual bytes, and the bytes reported to the budget.
     held: [u64; USES],
     told: [u64; USES],
     /// The entries after this index are awaited.
@@ -127,13 +127,13 @@ impl Budget {
 
     /// All bytes that count against the limit.
     pub fn used(&self) -> u64 {
-        self.needed() + self.of(Use::Kept) + self.of(Use::Awaited)
+        self.needed() + self.of(MemoryUse::Kept) + self.of(MemoryUse::Awaited)
     }
 
     /// Whether usage is high enough to pause publishers.
     #[inline]
     pub fn is_crowded(&self) -> bool {
-        self.needed() + self.of(Use::Awaited) > self.limit() / 2
+        self.needed() + self.of(MemoryUse::Awaited) > self.limit() / 2
     }
 
     #[inline]
@@ -145,13 +145,13 @@ impl Budget {
     #[inline]
     fn needed(&self) -> u64 {
         self.disk.waiting()
-            + self.of(Use::Shared)
-            + self.of(Use::Unstored)
-            + self.of(Use::Snapshots)
+            + self.of(MemoryUse::Shared)
+            + self.of(MemoryUse::Unstored)
+            + self.of(MemoryUse::Snapshots)
     }
 
     #[inline]
-    fn of(&self, which: Use) -> u64 {
+    fn of(&self, which: MemoryUse) -> u64 {
         self.counts[which as usize].load(Relaxed)
     }
 }
@@ -173,7 +173,7 @@ impl Default for BudgetShare {
 }
 
 impl BudgetShare {
-    fn set(&mut self, which: Use, bytes: u64) {
+    fn set(&mut self, which: MemoryUse, bytes: u64) {
         let place = which as usize;
         let told = bytes.next_multiple_of(STEP);
         self.held[place] = bytes;
@@ -205,13 +205,13 @@ impl BudgetShare {
     }
 
     /// The total usage of all members in one category.
-    fn of_all(&self, which: Use) -> u64 {
+    fn of_all(&self, which: MemoryUse) -> u64 {
         let own = self.told[which as usize];
         self.budget.as_ref().map_or(own, |all| all.of(which))
     }
 
     fn needed(&self) -> u64 {
-        let stored = self.told[Use::Kept as usize] + self.told[Use::Awaited as usize];
+        let stored = self.told[MemoryUse::Kept as usize] + self.told[MemoryUse::Awaited as usize];
         let own = self.told.iter().sum::<u64>() - stored;
         self.budget.as_deref().map_or(own, Budget::needed)
     }
@@ -219,20 +219,20 @@ impl BudgetShare {
     /// Whether followers must wait for the disk.
     fn is_used_up(&self) -> bool {
         let limit = self.limit();
-        self.of_all(Use::Unstored) > limit / 4 && self.needed() > limit
+        self.of_all(MemoryUse::Unstored) > limit / 4 && self.needed() > limit
     }
 
     /// Whether the write-ahead logs are about to consume the disk space that segments need.
     fn is_disk_tight(&self) -> bool {
         self.budget.as_deref().is_some_and(|all| {
-            all.of(Use::Shared) + all.of(Use::Unstored) > all.disk.room_for_entries()
+            all.of(MemoryUse::Shared) + all.of(MemoryUse::Unstored) > all.disk.room_for_entries()
         })
     }
 
     /// Whether a follower must store its entries before it accepts more. This must not depend on
     /// another server, so written but uncommitted entries do not count.
     fn must_store_first(&self) -> bool {
-        self.held[Use::Unstored as usize] > QUIET_BYTES && self.is_disk_tight()
+        self.held[MemoryUse::Unstored as usize] > QUIET_BYTES && self.is_disk_tight()
     }
 
     /// Maximum size of the entry cache, including stored entries.
@@ -243,8 +243,8 @@ impl BudgetShare {
             (false, false) => (SPARE_BYTES_MAX, limit / 2),
             (false, true) => return 0,
         };
-        let own = self.told.iter().sum::<u64>() - self.told[Use::Snapshots as usize];
-        let all = self.needed() + self.of_all(Use::Kept) + self.of_all(Use::Awaited);
+        let own = self.told.iter().sum::<u64>() - self.told[MemoryUse::Snapshots as usize];
+        let all = self.needed() + self.of_all(MemoryUse::Kept) + self.of_all(MemoryUse::Awaited);
         let others = all.saturating_sub(own);
         usize::try_from(wanted.min(mark.saturating_sub(others))).unwrap_or(usize::MAX)
     }
@@ -253,7 +253,7 @@ impl BudgetShare {
     /// all publishers can be paused.
     pub(super) fn awaited_max(&self) -> usize {
         let limit = self.limit();
-        if self.of_all(Use::Awaited) <= limit {
+        if self.of_all(MemoryUse::Awaited) <= limit {
             usize::try_from((limit / 4).min(LACKED_BYTES_MAX)).unwrap_or(usize::MAX)
         } else {
             0
@@ -268,7 +268,7 @@ impl BudgetShare {
     /// Whether a leader may read another slice for a snapshot that already holds `held` bytes.
     pub(super) fn may_send_snapshot(&self, held: u64) -> bool {
         let part = if held == 0 { 4 } else { 8 };
-        self.of_all(Use::Snapshots) <= self.limit() / part
+        self.of_all(MemoryUse::Snapshots) <= self.limit() / part
     }
 
     /// Whether entries are retained for the member on `peer`.
@@ -350,7 +350,8 @@ impl Group {
     pub fn wants_flush(&self, waiting: u64) -> bool {
         let share = &self.share;
         let limit = self.share.limit();
-        let entries = share.held[Use::Shared as usize] + share.held[Use::Unstored as usize];
+        let entries =
+            share.held[MemoryUse::Shared as usize] + share.held[MemoryUse::Unstored as usize];
         // A quiescent member does not check again when the budget fills up.
         let crowded = limit / if self.is_quiescent() { 8 } else { 2 };
         let mark = match share.needed() {
@@ -364,7 +365,7 @@ impl Group {
     /// The bytes of stored entries that apply backpressure to the stream's publishers.
     #[inline]
     pub fn awaited_bytes(&self) -> u64 {
-        let bytes = self.share.held[Use::Awaited as usize];
+        let bytes = self.share.held[MemoryUse::Awaited as usize];
         if bytes > 0 && self.share.budget.as_deref().is_some_and(Budget::is_crowded) {
             bytes
         } else {
@@ -396,12 +397,12 @@ impl Group {
     fn takes_entries(&self, bytes: u64) -> bool {
         let share = &self.share;
         let cache = self.node.store();
-        let unstored = share.held[Use::Unstored as usize] + bytes;
+        let unstored = share.held[MemoryUse::Unstored as usize] + bytes;
         let has_memory = || {
             if share.has_fault {
                 // This member's bytes may stay for a long time, and must leave memory for other
                 // streams.
-                share.of_all(Use::Unstored) <= share.limit() / 8
+                share.of_all(MemoryUse::Unstored) <= share.limit() / 8
             } else {
                 self.raft_log.is_none() || !(share.is_used_up() || share.must_store_first())
             }
@@ -422,7 +423,10 @@ impl Group {
         let bytes: u64 = message.entries.iter().map(|it| it.data.len() as u64).sum();
         if self.takes_entries(bytes) {
             let share = &mut self.share;
-            share.set(Use::Unstored, share.held[Use::Unstored as usize] + bytes);
+            share.set(
+                MemoryUse::Unstored,
+                share.held[MemoryUse::Unstored as usize] + bytes,
+            );
             share.room = share.room.saturating_sub(bytes);
         } else {
             let is_own = |entry: &&Entry| matches!(entry.data.first(), None | Some(&MEMBERS));
@@ -449,23 +453,23 @@ impl Group {
         let is_quiescent = self.is_quiescent();
         let share = &mut self.share;
         share.has_fault = has_fault;
-        share.set(Use::Shared, shared + beside.open);
-        share.set(Use::Unstored, needed - shared + beside.received);
-        share.set(Use::Kept, all - needed - awaited);
-        share.set(Use::Awaited, awaited);
-        share.set(Use::Snapshots, beside.sent);
+        share.set(MemoryUse::Shared, shared + beside.open);
+        share.set(MemoryUse::Unstored, needed - shared + beside.received);
+        share.set(MemoryUse::Kept, all - needed - awaited);
+        share.set(MemoryUse::Awaited, awaited);
+        share.set(MemoryUse::Snapshots, beside.sent);
         if is_quiescent {
             share.settle();
         }
         if self.share.has_refused && self.takes_entries(QUIET_BYTES + 1) {
             self.share.has_refused = false;
-            self.ask_for_entries();
+            self.request_missing_entries();
         }
     }
 
     /// Sends an unsolicited heartbeat response, to which the leader replies with the missing
     /// entries.
-    fn ask_for_entries(&mut self) {
+    fn request_missing_entries(&mut self) {
         let raft = &self.node.raft;
         if self.leader().is_some() && !self.is_leader() {
             let message = Message {
@@ -501,7 +505,7 @@ mod tests {
     fn a_member_gives_back_all_that_it_has_counted() {
         let (budget, [mut share]) = shares();
         for bytes in [1, 5000, 100, 1 << 20, 0, 70_000] {
-            share.set(Use::Shared, bytes);
+            share.set(MemoryUse::Shared, bytes);
             assert!((bytes..bytes + 2 * STEP).contains(&budget.used()));
         }
         drop(share);
@@ -511,10 +515,10 @@ mod tests {
     #[test]
     fn leaders_alone_never_stop_followers() {
         let (budget, [mut leader, mut follower]) = shares();
-        leader.set(Use::Shared, 2 * LIMIT);
-        follower.set(Use::Unstored, LIMIT / 4);
+        leader.set(MemoryUse::Shared, 2 * LIMIT);
+        follower.set(MemoryUse::Unstored, LIMIT / 4);
         assert!(budget.is_crowded() && !follower.is_used_up());
-        follower.set(Use::Unstored, LIMIT / 2);
+        follower.set(MemoryUse::Unstored, LIMIT / 2);
         assert!(follower.is_used_up());
         drop(leader);
         assert!(!follower.is_used_up());
@@ -523,13 +527,13 @@ mod tests {
     #[test]
     fn on_a_tight_disk_a_follower_waits_only_for_its_own_files() {
         let (budget, [mut follower, mut other]) = shares();
-        follower.set(Use::Unstored, 1 << 20);
+        follower.set(MemoryUse::Unstored, 1 << 20);
         assert!(!follower.must_store_first());
         budget.disk.set_free(5 << 20);
         assert!(!follower.must_store_first());
-        other.set(Use::Shared, 2 << 20);
+        other.set(MemoryUse::Shared, 2 << 20);
         assert!(follower.must_store_first() && !other.must_store_first());
-        follower.set(Use::Unstored, 0);
+        follower.set(MemoryUse::Unstored, 0);
         budget.disk.set_free(0);
         assert!(!follower.must_store_first());
     }
@@ -537,12 +541,12 @@ mod tests {
     #[test]
     fn awaited_entries_hold_publishers_before_they_go() {
         let (budget, [mut lagged, mut other]) = shares();
-        lagged.set(Use::Awaited, LIMIT / 4);
-        other.set(Use::Shared, LIMIT / 2);
+        lagged.set(MemoryUse::Awaited, LIMIT / 4);
+        other.set(MemoryUse::Shared, LIMIT / 2);
         assert!(budget.is_crowded());
-        other.set(Use::Shared, 2 * LIMIT);
+        other.set(MemoryUse::Shared, 2 * LIMIT);
         assert_eq!(lagged.awaited_max() as u64, LIMIT / 4);
-        other.set(Use::Awaited, LIMIT);
+        other.set(MemoryUse::Awaited, LIMIT);
         assert_eq!(lagged.awaited_max(), 0);
     }
 
@@ -550,12 +554,12 @@ mod tests {
     fn stored_entries_go_first_and_hold_no_publisher() {
         let (budget, [mut lagged, mut other]) = shares();
         assert_eq!(lagged.cache_max(true, false) as u64, LIMIT / 4);
-        lagged.set(Use::Kept, LIMIT / 4);
-        other.set(Use::Shared, LIMIT / 2);
+        lagged.set(MemoryUse::Kept, LIMIT / 4);
+        other.set(MemoryUse::Shared, LIMIT / 2);
         assert!(!budget.is_crowded());
         assert_eq!(lagged.cache_max(false, false), 0);
         assert_eq!(lagged.cache_max(true, false) as u64, LIMIT / 4);
-        other.set(Use::Shared, LIMIT / 4 * 3);
+        other.set(MemoryUse::Shared, LIMIT / 4 * 3);
         assert_eq!(lagged.cache_max(true, false), 0);
     }
 }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 use trunkline_base::codec::{Put, Take};
 use trunkline_base::ids::ShardId;
-use trunkline_wal::{self as wal, Change, News, Receipt, State, Update};
+use trunkline_wal::{self as wal, Change, MemberEvent, Receipt, State, Update};
 
 #[derive(Debug)]
 pub struct RaftLog {
@@ -292,17 +292,17 @@ impl RaftLog {
     }
 
     /// Handles an event from the WAL about this member.
-    pub fn hear(&mut self, news: News) {
+    pub fn hear(&mut self, news: MemberEvent) {
         match news {
-            News::Durable { number, receipt } => {
+            MemberEvent::Durable { number, receipt } => {
                 assert!(number <= self.given, "a log gets news of its own updates");
                 self.durable = self.durable.max(number);
                 self.receipt = Some(receipt);
                 self.has_fault = false;
             }
-            News::Written { number } => self.written = number,
-            News::Fault(_) => self.has_fault = self.durable < self.given,
-            News::Store => {}
+            MemberEvent::Written { number } => self.written = number,
+            MemberEvent::Fault(_) => self.has_fault = self.durable < self.given,
+            MemberEvent::Store => {}
         }
     }
 

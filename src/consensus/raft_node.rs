@@ -317,7 +317,7 @@ impl Group {
     }
 
     /// Takes the members that were found to need a snapshot since the last call.
-    pub fn take_behind(&mut self) -> impl Iterator<Item = u64> + use<> {
+    pub fn take_lagging_members(&mut self) -> impl Iterator<Item = u64> + use<> {
         self.node.store().behind.take().into_iter()
     }
 
@@ -397,19 +397,21 @@ impl Group {
                 if is_empty {
                     self.contacts.note_empty(frame.from);
                 }
-                self.hear_join(frame.peer, frame.from, now);
+                self.handle_join_request(frame.peer, frame.from, now);
             }
-            Body::Invite if self.leader().is_none() => self.ask_to_join(frame.peer),
+            Body::Invite if self.leader().is_none() => self.send_join_request(frame.peer),
             Body::Invite | Body::Repair(..) => {}
-            Body::ReadQuestion { round, term } => self.take_question(frame.from, term, round),
-            Body::ReadAnswer { answer, term } => self.take_answer(frame.from, answer, term),
-            Body::Written { term, index } => self.take_report(frame.from, term, index),
+            Body::ReadQuestion { round, term } => self.handle_read_request(frame.from, term, round),
+            Body::ReadAnswer { answer, term } => {
+                self.handle_read_response(frame.from, answer, term)
+            }
+            Body::Written { term, index } => self.handle_write_report(frame.from, term, index),
             Body::Snapshot(..) => return Some(frame),
         }
         None
     }
 
-    pub(super) fn ask_to_join(&mut self, server: Peer) {
+    pub(super) fn send_join_request(&mut self, server: Peer) {
         let is_empty = self.members.0.is_empty() && !self.has_earlier_files;
         self.send_to(server, 0, Body::Join { is_empty });
     }
@@ -460,7 +462,7 @@ impl Group {
         let from = message.from;
         let is_pre_vote = message.msg_type == MessageType::MsgRequestPreVote;
         if message.msg_type == MessageType::MsgAppend && is_current {
-            self.hear_wish_for_reports(message.term, message.reject);
+            self.set_reports_requested(message.term, message.reject);
         } else if message.msg_type == MessageType::MsgHeartbeat && !message.context.is_empty() {
             // This heartbeat confirms a read, and its response is queued behind the pending
             // entries.
@@ -471,7 +473,7 @@ impl Group {
             let _ = self.node.step(message);
         }
         if is_vote {
-            self.timers.put_off_campaign(now);
+            self.timers.postpone_campaign(now);
             self.note_vote(from);
         }
     }
@@ -524,7 +526,7 @@ impl Group {
     }
 
     /// Makes the sole voter of a new group its leader.
-    pub fn begin_alone(&mut self, now: Now) {
+    pub fn campaign_as_sole_voter(&mut self, now: Now) {
         let _ = self.node.campaign();
         self.advance(now);
     }

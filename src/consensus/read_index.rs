@@ -81,8 +81,8 @@ impl Rounds {
 
 impl Group {
     /// Starts a round and returns its number. Returns `None` if a round is in flight or no leader
-    /// is known. Call [`Group::answer_questions`] afterwards.
-    pub fn ask_for_read_index(&mut self, now: Now) -> Option<u64> {
+    /// is known. Call [`Group::respond_to_read_requests`] afterwards.
+    pub fn request_read_index(&mut self, now: Now) -> Option<u64> {
         if self.next_round_at() > now {
             return None;
         }
@@ -95,14 +95,14 @@ impl Group {
         let round = own.begun;
         self.hurry_flush();
         if self.is_leader() {
-            self.take_question(leader, term, round)
+            self.handle_read_request(leader, term, round)
         } else {
             self.send(leader, Body::ReadQuestion { round, term })
         }
         Some(round)
     }
 
-    /// The earliest time at which [`Group::ask_for_read_index`] can start a round, unless a frame
+    /// The earliest time at which [`Group::request_read_index`] can start a round, unless a frame
     /// arrives first.
     pub fn next_round_at(&self) -> Now {
         let asked = (self.term(), self.node.raft.leader_id);
@@ -129,14 +129,14 @@ impl Group {
     /// Responds to the requests whose read is confirmed, and starts a read for the queued ones. The
     /// owner must call this before every drain of the outbox.
     #[inline]
-    pub fn answer_questions(&mut self, now: Now) {
+    pub fn respond_to_read_requests(&mut self, now: Now) {
         let own = self.rounds.as_ref();
         if own.is_some_and(|own| !own.confirming.is_empty() || !own.queued.is_empty()) {
-            self.run_questions(now);
+            self.run_read_requests(now);
         }
     }
 
-    fn run_questions(&mut self, now: Now) {
+    fn run_read_requests(&mut self, now: Now) {
         let term = self.term();
         let is_leader = self.is_leader();
         let own = self.rounds();
@@ -172,7 +172,7 @@ impl Group {
     }
 
     /// Handles a request from a member that was in `term` when its round started.
-    pub(super) fn take_question(&mut self, member: u64, term: u64, round: u64) {
+    pub(super) fn handle_read_request(&mut self, member: u64, term: u64, round: u64) {
         if !self.is_leader() || self.members().get(member).is_none() {
             return;
         }
@@ -202,7 +202,7 @@ impl Group {
     }
 
     /// Handles a leader's response. The entry at its index has term `term`.
-    pub(super) fn take_answer(&mut self, from: u64, answer: ReadIndex, term: u64) {
+    pub(super) fn handle_read_response(&mut self, from: u64, answer: ReadIndex, term: u64) {
         let raft = &mut self.node.raft;
         if raft.leader_id == from && raft.term == term {
             // A busy leader would only send the commit index with its next entry.
@@ -256,7 +256,7 @@ mod tests {
     /// Creates a group whose first member is the leader.
     fn group_of(count: u64) -> Vec<Group> {
         let mut all: Vec<Group> = (1..=count).map(|id| member(id, count, id)).collect();
-        all[0].begin_alone(NOW);
+        all[0].campaign_as_sole_voter(NOW);
         talk(&mut all, &[1, 2, 3, 4, 5]);
         assert!(all[0].can_propose());
         all
@@ -264,7 +264,7 @@ mod tests {
 
     fn frames_of(group: &mut Group) -> Vec<Frame> {
         group.advance(NOW);
-        group.answer_questions(NOW);
+        group.respond_to_read_requests(NOW);
         group.outbox.drain(..).map(|(_, frame)| frame).collect()
     }
 
@@ -293,8 +293,8 @@ mod tests {
         let mut all = group_of(3);
         let index = all[0].propose(b"put", NOW);
         talk(&mut all, &[1, 3]);
-        let round = all[1].ask_for_read_index(NOW).expect("a round");
-        assert_eq!(all[1].ask_for_read_index(NOW), None, "one at a time");
+        let round = all[1].request_read_index(NOW).expect("a round");
+        assert_eq!(all[1].request_read_index(NOW), None, "one at a time");
         assert_eq!(talk(&mut all, &[1, 2]), 2);
         assert_eq!(all[1].read_index(), ReadIndex { round, index });
         assert!(all[1].committed() < index, "it lacks that entry");
@@ -304,10 +304,10 @@ mod tests {
     fn other_rounds_end_only_when_a_majority_has_confirmed_the_lead() {
         for (count, asker, few) in [(3, 0, &[1][..]), (5, 0, &[1, 2]), (5, 1, &[1, 2])] {
             let mut all = group_of(count);
-            let round = all[asker].ask_for_read_index(NOW).expect("a round");
+            let round = all[asker].request_read_index(NOW).expect("a round");
             talk(&mut all, few);
             assert!(all[asker].read_index().round < round);
-            all[0].look_around(NOW);
+            all[0].handle_peers_changed(NOW);
             talk(&mut all, &[1, 2, 3]);
             let index = all[0].committed();
             assert_eq!(all[asker].read_index(), ReadIndex { round, index });
@@ -318,7 +318,7 @@ mod tests {
     fn a_deposed_leader_takes_no_question_of_a_later_term_for_a_confirmation() {
         let mut all = group_of(3);
         let later = all[0].term() + 1;
-        all[0].take_question(2, later, 7);
+        all[0].handle_read_request(2, later, 7);
         let frames = frames_of(&mut all[0]);
         assert!(frames.iter().all(|it| matches!(it.body, Body::Raft(_))));
     }
@@ -326,17 +326,17 @@ mod tests {
     #[test]
     fn a_lost_question_is_repeated_and_an_answer_from_before_a_restart_does_not_count() {
         let mut all = group_of(3);
-        let lost = all[1].ask_for_read_index(NOW).expect("a round");
+        let lost = all[1].request_read_index(NOW).expect("a round");
         talk(&mut all, &[]);
         let again = all[1].next_round_at();
-        assert_eq!(all[1].ask_for_read_index(again), Some(lost + 1));
+        assert_eq!(all[1].request_read_index(again), Some(lost + 1));
 
         let index = all[0].committed();
         let term = all[0].term();
         all[1] = member(2, 3, 99);
         all[1].node.raft.become_follower(term, 1);
-        let round = all[1].ask_for_read_index(NOW).expect("a round");
-        all[1].take_answer(1, ReadIndex { round: lost, index }, term);
+        let round = all[1].request_read_index(NOW).expect("a round");
+        all[1].handle_read_response(1, ReadIndex { round: lost, index }, term);
         assert!(all[1].read_index().round < round);
     }
 }

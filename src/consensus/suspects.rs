@@ -336,7 +336,7 @@ impl Group {
         }
         let log = &self.node.raft.raft_log;
         if self.recovery.whole_at == 0 {
-            self.ask_for_read_index(now);
+            self.request_read_index(now);
         } else if log.committed.min(log.persisted) >= self.recovery.whole_at {
             let cache = self.node.mut_store();
             cache.suspicion = Suspicion::None;

@@ -63,13 +63,13 @@ impl Timers {
         self.rng.next_u64()
     }
 
-    pub(super) fn put_off_campaign(&mut self, now: Now) {
+    pub(super) fn postpone_campaign(&mut self, now: Now) {
         self.put_off_by(VOTE_WAIT, now);
     }
 
     /// Delays this member's campaign in favor of another member. Only the first delay in a term is
     /// long, so that a member that keeps asking but cannot win leaves gaps for the others.
-    pub(super) fn stand_back(&mut self, term: u64, now: Now) {
+    pub(super) fn yield_to_candidate(&mut self, term: u64, now: Now) {
         if std::mem::replace(&mut self.stood_back_in, term) == term {
             self.put_off_by(VOTE_WAIT, now)
         } else {
@@ -107,7 +107,7 @@ impl Group {
     }
 
     /// Handles a change in the set of live servers or of desired servers.
-    pub fn look_around(&mut self, now: Now) {
+    pub fn handle_peers_changed(&mut self, now: Now) {
         self.wake(now);
         self.timers.attempt = None;
         self.timers.stood_back_in = 0;
@@ -135,7 +135,7 @@ impl Group {
         }
     }
 
-    pub(super) fn hear_join(&mut self, peer: Peer, id: u64, now: Now) {
+    pub(super) fn handle_join_request(&mut self, peer: Peer, id: u64, now: Now) {
         self.note_replica(peer, id);
         // The leader's server has lost its replica, or the leader has lost leadership.
         if self.leader() == Some(peer) {
@@ -207,13 +207,15 @@ impl Group {
     fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: Now) {
         self.patience.forget_disk_lag();
         let awaits_election = self.review_election(known_peers);
-        let own = self.place_of(self.identity().member);
+        let own = self.election_priority_of(self.identity().member);
         let up = self
             .members()
             .voters()
             .filter(|voter| known_peers.is_up(voter.peer));
         let has_majority = self.is_majority(|voter| known_peers.is_up(voter.peer));
-        let rank = up.filter(|voter| self.place_of(voter.id) < own).count();
+        let rank = up
+            .filter(|voter| self.election_priority_of(voter.id) < own)
+            .count();
         self.ballot.note_servers(has_majority, known_peers, now);
         let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
         let (at, count) = *self
@@ -246,7 +248,7 @@ impl Group {
                 .iter()
                 .filter(|peer| **peer != me && known_peers.is_up(**peer))
             {
-                self.ask_to_join(*peer);
+                self.send_join_request(*peer);
             }
         }
     }

@@ -39,7 +39,7 @@ impl Group {
 
     /// Sets whether members report the leader's next entries before they sync them.
     #[inline]
-    pub(super) fn ask_for_reports(&mut self, is_wanted: bool) {
+    pub(super) fn request_write_reports(&mut self, is_wanted: bool) {
         if !is_wanted && !self.wants_written() {
             return;
         }
@@ -59,7 +59,7 @@ impl Group {
     }
 
     /// Records whether an append from the leader of `term` requests reports.
-    pub(super) fn hear_wish_for_reports(&mut self, term: u64, is_wanted: bool) {
+    pub(super) fn set_reports_requested(&mut self, term: u64, is_wanted: bool) {
         self.written.asked_in = if is_wanted { term } else { 0 };
     }
 
@@ -80,7 +80,7 @@ impl Group {
     /// request makes all members sync, and its response carries the commit index.
     pub fn hurry_commit(&mut self, now: Now) {
         if self.wants_written() && self.committed() < self.last().0 {
-            self.ask_for_read_index(now);
+            self.request_read_index(now);
         }
     }
 
@@ -92,13 +92,13 @@ impl Group {
             return;
         };
         let (index, term) = entries.last;
-        self.take_report(self.identity().member, term, index);
+        self.handle_write_report(self.identity().member, term, index);
         if let Some((leader, term, index)) = entries.response {
             self.send(leader, Body::Written { term, index });
         }
     }
 
-    pub(super) fn take_report(&mut self, from: u64, term: u64, index: u64) {
+    pub(super) fn handle_write_report(&mut self, from: u64, term: u64, index: u64) {
         if !self.is_leader()
             || term != self.term()
             || index > self.last().0

@@ -83,7 +83,7 @@ pub fn own_port_routes() -> Vec<Route> {
 pub fn needs_login(path: &str, query: &Query) -> bool {
     match path {
         "/dashboard/connections" | "/dashboard/slow" | "/dashboard/subjects" => true,
-        "/dashboard/list" => lists::names_clients(query),
+        "/dashboard/list" => lists::reveals_clients(query),
         _ => false,
     }
 }

@@ -4,7 +4,7 @@
 
 use super::clocks::Reading;
 use super::membership::Ballot;
-use super::rooms::RoomReport;
+use super::rooms::FreeSpaceReport;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -16,7 +16,7 @@ use trunkline_jetstream::cluster::messages::StreamUsage;
 /// The status that a server sends to all others, four times per second.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Beat {
+pub(super) struct Heartbeat {
     pub(super) name: String,
     pub(super) cluster_name: String,
     pub(super) boot: u64,
@@ -75,7 +75,7 @@ pub(super) struct Beat {
     /// It has catalog files and a Raft log, but cannot continue from them.
     pub(super) has_damaged_catalog: bool,
     /// Omitted by earlier versions.
-    pub(super) room: Option<RoomReport>,
+    pub(super) room: Option<FreeSpaceReport>,
     /// Omitted by releases before 0.5.
     pub(super) clock: Option<Reading>,
 }
@@ -92,12 +92,12 @@ pub(super) struct Declined {
 
 /// Schedules this server's next heartbeat. Other components can only make it earlier.
 #[derive(Debug, Default)]
-pub(super) struct BeatTimer {
+pub(super) struct HeartbeatTimer {
     /// `None` means immediately.
     due_at: Option<Now>,
 }
 
-impl BeatTimer {
+impl HeartbeatTimer {
     pub(super) fn send_soon(&mut self) {
         self.due_at = None;
     }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_api::errors::ApiError;
 use trunkline_api::patterns::Comparison;
-use trunkline_configuration::config::mqtt::further_store_of;
+use trunkline_configuration::config::mqtt::extra_store_index;
 use trunkline_consensus::Peer;
 use trunkline_consensus::replica::StateMachine;
 use trunkline_jetstream::catalog::{Claims, reservation};
@@ -78,14 +78,14 @@ pub(super) struct Load {
 
 /// A batch of catalog changes that are committed together.
 #[derive(Debug, Default)]
-pub(super) struct Draft {
+pub(super) struct CatalogChangeSet {
     pub(super) streams: BTreeMap<u64, Assignment>,
     pub(super) servers: BTreeMap<Peer, ServerRecord>,
     /// Keyed by state name. `None` removes the state.
     pub(super) definitions: BTreeMap<String, Option<Vec<u8>>>,
 }
 
-impl Draft {
+impl CatalogChangeSet {
     pub(super) fn is_empty(&self) -> bool {
         self.streams.is_empty() && self.servers.is_empty() && self.definitions.is_empty()
     }
@@ -267,7 +267,7 @@ impl Catalog {
         if stream.phase == Phase::Deleted {
             return;
         }
-        match further_store_of(stream.name()) {
+        match extra_store_index(stream.name()) {
             Some(_) if is_added => self.further_session_stores += 1,
             Some(_) => self.further_session_stores -= 1,
             None => {}

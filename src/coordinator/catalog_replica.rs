@@ -183,7 +183,7 @@ impl CatalogReplica {
             context.time.now,
         );
         // A suspect member requests the read index.
-        replica.group.answer_questions(context.time.now);
+        replica.group.respond_to_read_requests(context.time.now);
         context.has_work |= catalog.log.applied().index < replica.group.committed()
             && !replica.is_receiving()
             && !replica.has_fault(Some(&catalog.log));

@@ -4,11 +4,11 @@
 //! Invariant: a response only reaches a client through the server to which the client sent its
 //! request.
 
-use super::beat::BeatTimer;
+use super::beat::HeartbeatTimer;
 use super::disk_watch::DiskWatch;
 use super::operator_request;
 use super::outbox::Outbox;
-use super::rooms::{REPORT_WITHIN, RoomReport, RoomReports};
+use super::rooms::{FreeSpaceReport, FreeSpaceReports, REPORT_WITHIN};
 use super::setup::{Network, Setup};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,9 +38,9 @@ pub(super) struct Context {
     /// The time of the current call.
     pub(super) time: Moment,
     pub(super) known_peers: Arc<Peers>,
-    pub(super) beat_timer: BeatTimer,
+    pub(super) beat_timer: HeartbeatTimer,
     pub(super) disk: DiskWatch,
-    pub(super) rooms: RoomReports,
+    pub(super) rooms: FreeSpaceReports,
     /// When this server, or another live server, was last seen to be slow.
     pub(super) slow_at: Option<Now>,
     pub(super) outbox: Outbox,
@@ -72,9 +72,9 @@ impl Context {
                 ..Peers::default()
             }),
             setup,
-            beat_timer: BeatTimer::default(),
+            beat_timer: HeartbeatTimer::default(),
             disk: DiskWatch::default(),
-            rooms: RoomReports::default(),
+            rooms: FreeSpaceReports::default(),
             slow_at: None,
             outbox: Outbox::default(),
             has_work: true,
@@ -92,7 +92,7 @@ impl Context {
     }
 
     /// Handles the free space report in another server's heartbeat.
-    pub(super) fn handle_room(&mut self, peer: Peer, report: Option<RoomReport>) {
+    pub(super) fn handle_room(&mut self, peer: Peer, report: Option<FreeSpaceReport>) {
         let capacity = &self.setup.server.capacity;
         let now = self.time.now;
         if (self.rooms).handle_report((peer, report), capacity, &self.known_peers, now) {
@@ -198,12 +198,12 @@ impl Context {
             }
         } else {
             let account = asked.account.clone();
-            self.tell_front(account, HostCommand::Answer(asked, payload, is_refusal));
+            self.send_to_account_front(account, HostCommand::Answer(asked, payload, is_refusal));
         }
     }
 
     /// Sends a command to the front of the named account.
-    pub(super) fn tell_front(&mut self, name: String, command: HostCommand) {
+    pub(super) fn send_to_account_front(&mut self, name: String, command: HostCommand) {
         if let Some(account) = self.accounts.get(&name) {
             self.outbox.send_to_front(*account, command);
         } else {

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use trunkline_base::limits::SURVEYED_CONSUMERS;
-use trunkline_jetstream::consumer::config::{DEAD_LETTER_KEY, asked_letter_subject};
+use trunkline_jetstream::consumer::config::{DEAD_LETTER_KEY, raw_dead_letter_subject};
 use trunkline_log::Log;
 
 /// Sets that the catalog derives from the definition states.
@@ -81,7 +81,7 @@ pub(super) fn letter_subjects(log: &Log, from: &[u8]) -> (Vec<(u64, String)>, Op
         memchr::memmem::find(&saved.value, DEAD_LETTER_KEY.as_bytes())?;
         let (digits, _) = std::str::from_utf8(&state[1..]).ok()?.split_once('.')?;
         let definition: WithMetadata = serde_json::from_slice(&saved.value).ok()?;
-        let subject = asked_letter_subject(&definition.config.metadata)?.to_owned();
+        let subject = raw_dead_letter_subject(&definition.config.metadata)?.to_owned();
         Some((u64::from_str_radix(digits, 16).ok()?, subject))
     });
     let found = found.collect();

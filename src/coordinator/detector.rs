@@ -17,7 +17,7 @@
 //! - A server that is up also has `is_heard` set.
 //! - This server has no entry, and there are at most [`SERVERS_MAX`] entries.
 
-use super::beat::Beat;
+use super::beat::Heartbeat;
 use super::context::Context;
 use super::setup::{Network, Setup};
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ use trunkline_jetstream::cluster::{BEAT_EVERY, messages, subjects};
 
 #[derive(Debug)]
 pub(super) struct FailureDetector {
-    heard: BTreeMap<Peer, Heard>,
+    heard: BTreeMap<Peer, PeerRecord>,
     /// When this server's last pause ended.
     resumed_at: Now,
     /// When any server, including this one, last came up.
@@ -36,8 +36,8 @@ pub(super) struct FailureDetector {
 }
 
 #[derive(Debug)]
-struct Heard {
-    beat: Beat,
+struct PeerRecord {
+    beat: Heartbeat,
     at: Now,
     signs: PeerLiveness,
     /// Another process with the same name has sent a heartbeat since, so the liveness data may be
@@ -53,7 +53,7 @@ struct Heard {
 const TWIN_AFTER: Duration = Duration::from_millis(1500);
 const SERVERS_MAX: usize = 2048;
 
-impl Heard {
+impl PeerRecord {
     fn is_alive(&self, setup: &Setup, resumed_at: Now, now: Now) -> bool {
         if self.has_twin {
             return now.since(self.at.max(resumed_at)) < TWIN_AFTER;
@@ -79,13 +79,13 @@ impl FailureDetector {
     }
 
     /// Records a heartbeat. Returns it with its sender, unless it is ignored.
-    pub(super) fn handle_beat(
+    pub(super) fn handle_heartbeat(
         &mut self,
         bytes: &[u8],
         has_spread_sessions: bool,
         context: &mut Context,
-    ) -> Option<(Peer, &mut Beat)> {
-        let Some(beat) = messages::read::<Beat>(bytes) else {
+    ) -> Option<(Peer, &mut Heartbeat)> {
+        let Some(beat) = messages::read::<Heartbeat>(bytes) else {
             context
                 .outbox
                 .log_once("A beat of another server cannot be read, and is ignored");
@@ -137,11 +137,11 @@ impl FailureDetector {
             || context.setup.server.capacity.signs.of(&beat.name),
             |known| known.signs.clone(),
         );
-        signs.note_beat(beat.is_stalled, now);
+        signs.record_heartbeat(beat.is_stalled, now);
         signs.set_watched(true);
         self.heard.insert(
             peer,
-            Heard {
+            PeerRecord {
                 beat,
                 at: now,
                 signs,
@@ -179,18 +179,18 @@ impl FailureDetector {
     }
 
     /// The other servers that are up, in any cluster.
-    pub(super) fn up(&self) -> impl Iterator<Item = (Peer, &Beat)> + Clone {
+    pub(super) fn up(&self) -> impl Iterator<Item = (Peer, &Heartbeat)> + Clone {
         let up = self.heard.iter().filter(|(_, one)| one.up_since.is_some());
         up.map(|(peer, one)| (*peer, &one.beat))
     }
 
     /// The other servers that are up and in the JetStream cluster with this id.
-    pub(super) fn up_in(&self, cluster: u64) -> impl Iterator<Item = (Peer, &Beat)> + Clone {
+    pub(super) fn up_in(&self, cluster: u64) -> impl Iterator<Item = (Peer, &Heartbeat)> + Clone {
         self.up().filter(move |(_, beat)| beat.cluster == cluster)
     }
 
     /// Every server ever seen, with its last heartbeat and the time since which it has been up.
-    pub(super) fn all(&self) -> impl Iterator<Item = (Peer, &Beat, Option<Now>)> {
+    pub(super) fn all(&self) -> impl Iterator<Item = (Peer, &Heartbeat, Option<Now>)> {
         self.heard
             .iter()
             .map(|(peer, one)| (*peer, &one.beat, one.up_since))
@@ -202,7 +202,7 @@ impl FailureDetector {
     }
 
     /// The last heartbeat of a server, which may be down.
-    pub(super) fn last_beat(&self, server: Peer) -> Option<&Beat> {
+    pub(super) fn last_heartbeat(&self, server: Peer) -> Option<&Heartbeat> {
         self.heard.get(&server).map(|one| &one.beat)
     }
 

@@ -113,7 +113,7 @@ use trunkline_jetstream::interest::{InterestChange, InterestId};
 use trunkline_jetstream::restored::Restored;
 use trunkline_jetstream::stream::{self, Publication};
 use trunkline_log::{FileResult, StreamDirectory, Ticket};
-use trunkline_wal::{News, Replay};
+use trunkline_wal::{MemberEvent, Replay};
 use usage::Usage;
 
 #[derive(Debug)]
@@ -257,7 +257,7 @@ impl Coordinator {
                 self.handle_operator_message(message, is_from_client, id == RESCUE)
             }
             _ if is_from_client || id == PRESENCE || (OF_DOMAIN..FIRST_INBOX).contains(&id) => {}
-            BEATS => self.handle_beat(bytes),
+            BEATS => self.handle_heartbeat(bytes),
             _ if messages::is_control(bytes) => match messages::read(bytes) {
                 Some(control) => self.handle_control(control),
                 None => self
@@ -321,12 +321,12 @@ impl Coordinator {
         }
     }
 
-    fn handle_beat(&mut self, bytes: &[u8]) {
+    fn handle_heartbeat(&mut self, bytes: &[u8]) {
         let catalog = self.membership.catalog();
         let is_spread = catalog.is_some_and(|it| it.further_session_stores > 0);
-        let Some((peer, beat)) = self
-            .detector
-            .handle_beat(bytes, is_spread, &mut self.context)
+        let Some((peer, beat)) =
+            self.detector
+                .handle_heartbeat(bytes, is_spread, &mut self.context)
         else {
             return;
         };
@@ -337,10 +337,16 @@ impl Coordinator {
             self.context.handle_room(peer, beat.room.take());
             let catalog = self.membership.catalog();
             let figures = std::mem::take(&mut beat.figures);
-            self.usage
-                .handle_figures(peer, figures, catalog, self.membership.has_been_current());
+            self.usage.handle_usage_reports(
+                peer,
+                figures,
+                catalog,
+                self.membership.has_been_current(),
+            );
             let counts = std::mem::take(&mut beat.requests);
-            self.usage.requests.handle_beat(peer, beat.boot, counts);
+            self.usage
+                .requests
+                .handle_heartbeat(peer, beat.boot, counts);
             for number in std::mem::take(&mut beat.stepdowns) {
                 self.balancer
                     .handle_stepdown(number, catalog, self.context.time.now);
@@ -356,7 +362,7 @@ impl Coordinator {
             }
             (ControlMessage::Receipts(account, tickets), _) => {
                 self.context
-                    .tell_front(account, HostCommand::Receipts(tickets));
+                    .send_to_account_front(account, HostCommand::Receipts(tickets));
             }
             (ControlMessage::Updates(from, updates), Some(leader)) => {
                 leader.upkeep.handle_updates(from, updates)
@@ -406,7 +412,7 @@ impl Coordinator {
                 let has_been_current = self.membership.has_been_current();
                 if self
                     .usage
-                    .handle_own_figures(host, figures, catalog, has_been_current, context)
+                    .handle_own_usage(host, figures, catalog, has_been_current, context)
                 {
                     self.balancer.handle_new_lead(figures.number);
                 }
@@ -462,10 +468,12 @@ impl Coordinator {
     }
 
     /// Handles an event from the write-ahead log about a stream's member.
-    pub fn handle_wal_news(&mut self, stream: StreamId, news: News) {
+    pub fn handle_member_event(&mut self, stream: StreamId, news: MemberEvent) {
         self.context.has_work = true;
         if stream == StreamId::PROMISE {
-            return self.membership.handle_promise_news(news, &mut self.context);
+            return self
+                .membership
+                .handle_promise_event(news, &mut self.context);
         }
         let own = self.membership.replica_mut();
         let raft_log = own.and_then(|own| own.replica.group.raft_log.as_mut());
@@ -507,7 +515,7 @@ impl Coordinator {
         self.balancer
             .run(catalog, &self.usage, &self.detector, context);
         self.membership.finish_run(context);
-        self.send_beat();
+        self.send_heartbeat();
         self.submit_file_ops();
     }
 
@@ -575,7 +583,7 @@ impl Coordinator {
         self.hosts.send_known_peers(context);
         self.requests.retry_soon();
         if let Some(own) = membership.replica_mut() {
-            own.replica.group.look_around(context.time.now);
+            own.replica.group.handle_peers_changed(context.time.now);
         }
         if let Some(leader) = &mut self.leader {
             leader.upkeep.handle_server_change();
@@ -653,7 +661,7 @@ impl Coordinator {
             *peer == me
                 || self
                     .detector
-                    .last_beat(*peer)
+                    .last_heartbeat(*peer)
                     .is_some_and(|beat| beat.takes_definitions)
         };
         if let Some(leader) = self.catalog_leader().filter(can_read) {

@@ -11,7 +11,7 @@ use trunkline_jetstream::cluster::BEAT_EVERY;
 use trunkline_jetstream::cluster::messages::FoundFiles;
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_log::{FileResult, Log, StreamDirectory, Ticket};
-use trunkline_wal::{Member, News};
+use trunkline_wal::{Member, MemberEvent};
 
 #[derive(Debug, Default)]
 pub(super) struct Removals {
@@ -84,7 +84,7 @@ impl Removals {
     }
 
     /// Handles a WAL event. Returns whether the stream's member is now gone.
-    pub(super) fn hear_wal(&mut self, stream: StreamId, news: News) -> bool {
+    pub(super) fn hear_wal(&mut self, stream: StreamId, news: MemberEvent) -> bool {
         let is_gone = self.members.get_mut(&stream.0).is_some_and(|log| {
             log.hear(news);
             log.is_idle()

@@ -32,7 +32,12 @@ impl RequestCounts {
         self.unreported.insert(account);
     }
 
-    pub(super) fn handle_beat(&mut self, from: Peer, boot: u64, counts: Vec<(String, ApiCounts)>) {
+    pub(super) fn handle_heartbeat(
+        &mut self,
+        from: Peer,
+        boot: u64,
+        counts: Vec<(String, ApiCounts)>,
+    ) {
         if self.boots.insert(from, boot).is_some_and(|it| it != boot) {
             self.accounts.retain(|_, by_server| {
                 by_server.remove(&from);

@@ -16,12 +16,12 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::{Peer, Peers, majority};
 use trunkline_jetstream::capacity::{Capacity, Pool};
-use trunkline_jetstream::room::{FILES, PeerRoom, Tally, UNLIMITED, signed};
+use trunkline_jetstream::room::{FILES, PeerFreeSpace, Tally, UNLIMITED, signed};
 
 /// A server's free space, as sent in its heartbeat. Arrays are indexed by storage type.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct RoomReport {
+pub(super) struct FreeSpaceReport {
     /// Free bytes within `max_memory_store` and `max_file_store`. Negative if a limit is exceeded.
     free: [i64; 2],
     /// The bytes of entries that its disk can accept at one time.
@@ -38,9 +38,9 @@ pub(super) struct RoomReport {
 type Sum = (i64, u64);
 
 #[derive(Debug, Default)]
-pub(super) struct RoomReports {
+pub(super) struct FreeSpaceReports {
     /// Each server's last report, with how much of the local leaders' growth it covers.
-    heard: BTreeMap<Peer, (RoomReport, [i64; 2])>,
+    heard: BTreeMap<Peer, (FreeSpaceReport, [i64; 2])>,
     /// The bytes that local followers have yet to store, and when the sums last agreed.
     owed: [(i64, Now); 2],
     /// Whether this server is near its limit while most others are not.
@@ -82,9 +82,9 @@ fn is_any_disk_short(capacity: &Capacity) -> bool {
     all.any(|it| signed(it) < AMPLE_BYTES)
 }
 
-impl RoomReport {
+impl FreeSpaceReport {
     /// Clamps another server's numbers, so that sums of them cannot overflow.
-    fn bounded(mut self) -> RoomReport {
+    fn bounded(mut self) -> FreeSpaceReport {
         let sums = self.led.iter_mut().chain(&mut self.followed);
         let sums = sums.flat_map(|(_, sums)| sums).map(|(bytes, _)| bytes);
         let own = self.free.iter_mut().chain(&mut self.slack);
@@ -95,7 +95,7 @@ impl RoomReport {
     }
 }
 
-impl RoomReports {
+impl FreeSpaceReports {
     /// Whether other servers should lead instead, because they have free space and this one has
     /// hardly any.
     pub(super) fn is_cramped(&self) -> bool {
@@ -106,7 +106,7 @@ impl RoomReports {
     /// should report soon.
     pub(super) fn handle_report(
         &mut self,
-        (from, report): (Peer, Option<RoomReport>),
+        (from, report): (Peer, Option<FreeSpaceReport>),
         capacity: &Capacity,
         known_peers: &Peers,
         now: Now,
@@ -114,7 +114,7 @@ impl RoomReports {
         let Some(room) = capacity.rooms.of(from) else {
             return false;
         };
-        if let Some(report) = report.map(RoomReport::bounded) {
+        if let Some(report) = report.map(FreeSpaceReport::bounded) {
             let covered = [0, FILES].map(|kind| {
                 let own = &room.led[kind];
                 let (bytes, digest) = find(&report.followed, known_peers.me, kind);
@@ -180,8 +180,8 @@ impl RoomReports {
 
     fn set_ceilings(
         &self,
-        (peer, room): (Peer, &PeerRoom),
-        report: &RoomReport,
+        (peer, room): (Peer, &PeerFreeSpace),
+        report: &FreeSpaceReport,
         covered: [i64; 2],
         known_peers: &Peers,
     ) {
@@ -234,19 +234,19 @@ impl RoomReports {
         capacity: &Capacity,
         known_peers: &Peers,
         now: Now,
-    ) -> RoomReport {
+    ) -> FreeSpaceReport {
         let rooms = &capacity.rooms;
         for unreported in &rooms.unreported {
             unreported.store(0, Relaxed);
         }
         self.review(capacity, known_peers, now);
-        let sums = |of: fn(&PeerRoom) -> &[Tally; 2]| -> Vec<(Peer, [Sum; 2])> {
+        let sums = |of: fn(&PeerFreeSpace) -> &[Tally; 2]| -> Vec<(Peer, [Sum; 2])> {
             let all = (rooms.all()).map(|(peer, room)| (peer, of(room).each_ref().map(sum_of)));
             all.filter(|(_, sums)| *sums != [(0, 0); 2]).collect()
         };
         let disk = capacity.disk.room_for_entries();
         rooms.reported_disk.store(disk, Relaxed);
-        RoomReport {
+        FreeSpaceReport {
             free: pools(capacity).map(Pool::left),
             disk: signed(disk),
             slack: rooms.slack.each_ref().map(|it| it.load(Relaxed)),
@@ -267,7 +267,7 @@ mod tests {
 
     struct Server {
         capacity: Capacity,
-        reports: RoomReports,
+        reports: FreeSpaceReports,
         known_peers: Peers,
     }
 
@@ -280,7 +280,7 @@ mod tests {
         };
         [0, 1, 2].map(|place| Server {
             capacity: Capacity::new(0, megabytes[place] * MB),
-            reports: RoomReports::default(),
+            reports: FreeSpaceReports::default(),
             known_peers: Peers {
                 me: PEERS[place],
                 servers: PEERS.map(|peer| (peer, up())).into(),

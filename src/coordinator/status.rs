@@ -2,7 +2,7 @@
 //! servers, and the report for the monitor. *Control path.*
 
 use super::Coordinator;
-use super::beat::Beat;
+use super::beat::Heartbeat;
 use super::definitions;
 use super::leader::Leader;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(super) const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 const WAITS_SHOWN_MAX: usize = 1000;
 
 impl Coordinator {
-    pub(super) fn send_beat(&mut self) {
+    pub(super) fn send_heartbeat(&mut self) {
         let now = self.context.time.now;
         let context = &mut self.context;
         if !context.beat_timer.expire(now) {
@@ -37,7 +37,7 @@ impl Coordinator {
         }
         let room = context.rooms.report(capacity, &context.known_peers, now);
         let found = &self.assignments.found;
-        let mut beat = Beat {
+        let mut beat = Heartbeat {
             name: context.setup.server.name.clone(),
             cluster_name: context.setup.cluster_name.clone(),
             boot: context.boot,
@@ -70,7 +70,7 @@ impl Coordinator {
             has_damaged_catalog: self.membership.has_damaged_catalog(),
             room: Some(room),
             clock: Some(self.clocks.reading(now)),
-            ..Beat::default()
+            ..Heartbeat::default()
         };
         if let Some(own) = self.membership.replica() {
             let group = own.group();

@@ -122,7 +122,7 @@ impl Usage {
 
     /// Records the usage of a stream that a local host leads. Returns whether the host has just
     /// become leader.
-    pub(super) fn handle_own_figures(
+    pub(super) fn handle_own_usage(
         &mut self,
         host: HostId,
         figures: StreamUsage,
@@ -151,7 +151,7 @@ impl Usage {
         }
         self.unreported.insert(figures.number);
         self.uncounted.insert(figures.number);
-        self.handle_figures(
+        self.handle_usage_reports(
             context.known_peers.me,
             vec![figures],
             catalog,
@@ -186,7 +186,7 @@ impl Usage {
         self.uncounted.insert(number);
     }
 
-    pub(super) fn handle_figures(
+    pub(super) fn handle_usage_reports(
         &mut self,
         from: Peer,
         all: Vec<StreamUsage>,
@@ -269,12 +269,12 @@ impl Usage {
         if self.tell_at.is_none_or(|at| at <= now) && !self.changed.is_empty() {
             self.tell_at = Some(now.after(BEAT_EVERY / 2));
             for account in std::mem::take(&mut self.changed) {
-                self.tell_hosts_of(&account, &mut context.outbox);
+                self.send_usage_to_hosts(&account, &mut context.outbox);
             }
         }
     }
 
-    fn tell_hosts_of(&mut self, account: &str, outbox: &mut Outbox) {
+    fn send_usage_to_hosts(&mut self, account: &str, outbox: &mut Outbox) {
         let sums = self.sums.of(account);
         for (host, told) in self.hosts.get_mut(account).into_iter().flatten() {
             let others = sums.map(|it| it.beside(*host)).unwrap_or_default();

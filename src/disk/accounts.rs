@@ -15,10 +15,10 @@ use std::sync::{Mutex, PoisonError};
 
 /// The directories of the accounts of one store.
 #[derive(Debug)]
-pub(super) struct AccountDirectories(Mutex<Known>);
+pub(super) struct AccountDirectories(Mutex<DirectoryNames>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct DirectoryNames {
     /// The variant number in each account's directory name.
     variants: BTreeMap<String, u32>,
     /// All names in the store's directory, case-folded.
@@ -28,7 +28,7 @@ struct Known {
 impl AccountDirectories {
     /// `entries` are the names and paths in the store's directory.
     pub(super) fn new(entries: &[(String, PathBuf)]) -> AccountDirectories {
-        let mut known = Known::default();
+        let mut known = DirectoryNames::default();
         for (name, path) in entries {
             known.taken.insert(without_case(name));
             if let Some((account, variant)) = names::account(name).filter(|_| !path.is_file()) {

@@ -39,7 +39,7 @@ impl StoreFaults {
     pub async fn full_disk(&self) -> Arc<StreamDirectory> {
         loop {
             self.has_become_full.notified().await;
-            if let Some(fault) = without_room(&self.lock()) {
+            if let Some(fault) = first_disk_full(&self.lock()) {
                 return Arc::clone(&fault.directory);
             }
         }
@@ -53,7 +53,7 @@ impl StoreFaults {
             return;
         };
         let is_repeated = failing.contains_key(&directory.number);
-        if is_repeated && error == FileError::Full && without_room(&failing).is_none() {
+        if is_repeated && error == FileError::Full && first_disk_full(&failing).is_none() {
             self.has_become_full.notify_one();
         }
         let fault = is_repeated.then(|| Fault {
@@ -68,7 +68,7 @@ impl StoreFaults {
     }
 }
 
-fn without_room(failing: &Failing) -> Option<&Fault> {
+fn first_disk_full(failing: &Failing) -> Option<&Fault> {
     let mut faults = failing.values().flatten();
     faults.find(|fault| fault.error == FileError::Full)
 }

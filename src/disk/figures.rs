@@ -15,7 +15,7 @@ use trunkline_log::StreamDirectory;
 
 /// Shared by the workers and the monitor.
 #[derive(Debug, Default)]
-pub struct StoreFigures {
+pub struct StoreStats {
     counted: Mutex<Figures>,
     pub faults: StoreFaults,
     unreadable: Mutex<Unreadable>,
@@ -35,7 +35,7 @@ pub const FLUSH_STALL: Duration = Duration::from_secs(1);
 pub struct Figures {
     /// The time taken to write and fsync a stream's changes.
     pub commit_batches: Histogram,
-    /// Since the last [`StoreFigures::take_longest_commit_batch`].
+    /// Since the last [`StoreStats::take_longest_commit_batch`].
     pub longest_commit_batch: Duration,
     /// A histogram of commit batch sizes, with the bounds in [`COMMIT_BATCH_STEPS`] and an overflow
     /// bucket.
@@ -79,7 +79,7 @@ pub(super) enum Kind {
     Other,
 }
 
-impl StoreFigures {
+impl StoreStats {
     pub fn get(&self) -> Figures {
         self.with(|figures| *figures)
     }
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_commit_batch_is_in_one_class() {
-        let figures = StoreFigures::default();
+        let figures = StoreStats::default();
         for (bytes, class) in [(1, 0), (1024, 0), (1025, 1), (16 << 20, 7), (17 << 20, 8)] {
             let before = figures.get();
             figures.waits(bytes);

@@ -10,7 +10,7 @@ use std::path::Path;
 /// `store_dir`.
 pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
     let store = parent.join("jetstream");
-    let has_streams = |path: &Path| is_of_nats_server(path).unwrap_or(false);
+    let has_streams = |path: &Path| is_nats_server_store(path).unwrap_or(false);
     if is_store(&store) {
         None
     } else if is_streaming_store(parent) {
@@ -21,7 +21,7 @@ pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
 }
 
 /// Whether `store` has nats-server streams, which are recognised by their `meta.inf` file.
-pub fn is_of_nats_server(store: &Path) -> io::Result<bool> {
+pub fn is_nats_server_store(store: &Path) -> io::Result<bool> {
     for (_, account) in entries(fs::read_dir(store)?)? {
         let Ok(streams) = fs::read_dir(account.join("streams")) else {
             continue;

@@ -7,7 +7,7 @@
 )]
 
 use super::directory::StoreDirectory;
-use super::figures::{Kind, StoreFigures};
+use super::figures::{Kind, StoreStats};
 use super::raft_logs;
 use super::reserve::{Reserve, is_lack_of_space};
 use super::work::{self, Syncs};
@@ -30,7 +30,7 @@ pub(super) struct Disk {
     pub(super) store: Arc<StoreDirectory>,
     pub(super) reserve: Reserve,
     pub(super) space: Arc<DiskSpace>,
-    pub(super) figures: Arc<StoreFigures>,
+    pub(super) figures: Arc<StoreStats>,
     pub(super) logger: Logger,
     /// Whether this process has already ensured that the WAL directory exists.
     pub(super) has_wal_directory: Mutex<bool>,

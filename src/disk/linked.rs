@@ -4,9 +4,9 @@ use trunkline_log::FileOp;
 
 /// A chain whose last operation has not arrived yet.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Linked(Vec<FileOp>);
+pub(super) struct ChainBuilder(Vec<FileOp>);
 
-impl Linked {
+impl ChainBuilder {
     /// Adds an operation. Returns the chain if this operation completes it.
     pub(super) fn add(&mut self, order: FileOp) -> Option<Vec<FileOp>> {
         let is_last = !order.is_linked;
@@ -17,7 +17,7 @@ impl Linked {
 
 /// Splits a batch of operations from one log into chains.
 pub(super) fn chains(orders: Vec<FileOp>) -> impl Iterator<Item = Vec<FileOp>> {
-    let mut linked = Linked::default();
+    let mut linked = ChainBuilder::default();
     orders
         .into_iter()
         .filter_map(move |order| linked.add(order))

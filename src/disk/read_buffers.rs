@@ -31,7 +31,7 @@ pub(super) struct ReadBuffers {
     spare: Mutex<VecDeque<Vec<u8>>>,
 }
 
-struct Lent {
+struct PooledBuffer {
     content: Vec<u8>,
     home: &'static ReadBuffers,
 }
@@ -62,20 +62,20 @@ impl ReadBuffers {
         if !REUSED.contains(&content.capacity()) {
             return content.into();
         }
-        Bytes::from_owner(Lent {
+        Bytes::from_owner(PooledBuffer {
             content,
             home: self,
         })
     }
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.content
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
         if let Ok(mut spare) = self.home.spare.try_lock() {
             self.content.clear();

@@ -118,7 +118,7 @@ pub fn recover_listed(
         let _ = fs::remove_file(path);
     }
     for path in listed.foreign {
-        tell_foreign(&path, logger);
+        log_foreign_path(&path, logger);
     }
     let is_internal = |found: &Found| store.is_internal(&found.directory);
     let (mut logs, streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
@@ -193,7 +193,7 @@ fn list(store: &StoreDirectory) -> io::Result<Listed> {
 }
 
 /// Logs an unused path in the store.
-fn tell_foreign(path: &Path, logger: &Logger) {
+fn log_foreign_path(path: &Path, logger: &Logger) {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let what = match &*name {
         "lost+found" => return,

@@ -21,7 +21,7 @@ pub(super) const SET_ASIDE: &str = ".set-aside";
 
 /// Removes a stream. Succeeds once no crash can bring it back.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
-    let renamed = with_ending(stream, DELETED);
+    let renamed = with_suffix(stream, DELETED);
     let remains = match fs::rename(stream, &renamed) {
         Ok(()) => &*renamed,
         Err(error) => match error.kind() {
@@ -71,11 +71,11 @@ pub(super) fn set_aside(stream: &Path) -> io::Result<PathBuf> {
 
 /// Finds an unused name for a file or directory that is set aside.
 pub(super) fn name_aside(stream: &Path) -> io::Result<PathBuf> {
-    let mut free = with_ending(stream, SET_ASIDE);
+    let mut free = with_suffix(stream, SET_ASIDE);
     let mut count = 1;
     while free.try_exists()? {
         count += 1;
-        free = with_ending(stream, &format!("{SET_ASIDE}-{count}"));
+        free = with_suffix(stream, &format!("{SET_ASIDE}-{count}"));
     }
     Ok(free)
 }
@@ -88,7 +88,7 @@ pub(super) fn remove_file(path: &Path) -> io::Result<()> {
     }
 }
 
-pub(super) fn with_ending(path: &Path, ending: &str) -> PathBuf {
+pub(super) fn with_suffix(path: &Path, ending: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(ending);
     name.into()

@@ -14,7 +14,7 @@
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
 
 use super::directory::StoreDirectory;
-use super::figures::StoreFigures;
+use super::figures::StoreStats;
 use super::raft_logs;
 use rustix::fs::{AtFlags, CWD, FallocateFlags, fallocate, linkat, statvfs};
 use rustix::io::Errno;
@@ -35,7 +35,7 @@ use trunkline_os::logger::Logger;
 pub(super) struct Reserve {
     store: Arc<StoreDirectory>,
     space: Arc<DiskSpace>,
-    figures: Arc<StoreFigures>,
+    figures: Arc<StoreStats>,
     logger: Logger,
     state: Mutex<State>,
     changed: Condvar,
@@ -66,7 +66,7 @@ pub(super) const LOW_BYTES: u64 = 128 << 20;
 const PART_BYTES: u64 = 64 << 10;
 
 /// Polling interval while space is low. Other programs may free or use space.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of the reserve for a disk of this size. If another program fills the disk, the reserve
 /// must also hold the messages that streams accept before they find out.
@@ -112,7 +112,7 @@ impl Reserve {
     pub(super) fn new(
         store: &Arc<StoreDirectory>,
         space: Arc<DiskSpace>,
-        figures: Arc<StoreFigures>,
+        figures: Arc<StoreStats>,
         logger: Logger,
     ) -> Reserve {
         let rest = inherit(store);
@@ -161,7 +161,7 @@ impl Reserve {
 
     /// Links the reserve so that it outlives the process. This fails while there is no write-ahead
     /// log that would need it, and on file systems without `O_TMPFILE`.
-    fn give_name(&self, state: &mut State) {
+    fn link_file(&self, state: &mut State) {
         let rest = state.rest.as_ref().map(|(file, _)| file);
         if let Some(file) = state.file.as_ref().or(rest) {
             let open = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -186,7 +186,7 @@ impl Reserve {
         }
         if state.is_low {
             state.writer = Some(stream.clone());
-            self.show_fault(&mut state);
+            self.report_fault(&mut state);
         }
     }
 
@@ -194,10 +194,10 @@ impl Reserve {
     pub(super) fn note_change(&self) {
         let mut state = self.lock();
         self.measure(&mut state);
-        self.show_fault(&mut state);
+        self.report_fault(&mut state);
     }
 
-    fn show_fault(&self, state: &mut State) {
+    fn report_fault(&self, state: &mut State) {
         if self.space.is_full() && state.fault.is_none() {
             let writer = state.writer.as_ref();
             let writer = writer.map(|it| raft_logs::as_shown(&self.store, it));
@@ -223,10 +223,10 @@ impl Reserve {
         let mut state = self.lock();
         while !state.is_closed {
             if state.is_low {
-                let waited = self.changed.wait_timeout(state, LOOK_EVERY);
+                let waited = self.changed.wait_timeout(state, POLL_INTERVAL);
                 state = waited.unwrap_or_else(PoisonError::into_inner).0;
                 self.measure(&mut state);
-                self.show_fault(&mut state);
+                self.report_fault(&mut state);
             } else {
                 let waited = self.changed.wait(state);
                 state = waited.unwrap_or_else(PoisonError::into_inner);
@@ -276,7 +276,7 @@ impl Reserve {
         }
         let is_full = free < spare.max(1);
         if is_full != self.space.is_full() {
-            self.tell(is_full);
+            self.log_fullness(is_full);
         }
         self.space.set_free(if is_full { 0 } else { free });
         if let Some(fault) = state.fault.take_if(|_| !is_full) {
@@ -287,11 +287,11 @@ impl Reserve {
             self.changed.notify_all();
         }
         if state.is_low && !state.is_named && self.store.is_replicated() {
-            self.give_name(state);
+            self.link_file(state);
         }
     }
 
-    fn tell(&self, is_full: bool) {
+    fn log_fullness(&self, is_full: bool) {
         let store = self.store.path().display();
         self.logger.log(if is_full {
             Record::new(

@@ -79,7 +79,7 @@ pub(super) fn perform_with_reserve(
             return Err(error);
         }
         chain.perform(&order).map_err(|error| {
-            let what = meaning(&error);
+            let what = classify_error(&error);
             failed = Some(what);
             if let Some(report) = report.take().filter(|_| what != FileError::Closed) {
                 match order.work {
@@ -114,7 +114,7 @@ pub(super) fn perform_with_reserve(
     results
 }
 
-pub(super) fn meaning(error: &io::Error) -> FileError {
+pub(super) fn classify_error(error: &io::Error) -> FileError {
     match error.kind() {
         layers::CLOSED if error.raw_os_error().is_none() => FileError::Closed,
         // `FileTooLarge` comes from the process's file size limit.
@@ -203,13 +203,13 @@ impl Chain<'_> {
                     store.admit_to_catalog(pieces)?;
                 }
                 if order.is_append && !order.is_linked {
-                    store.begin_unsynced_batches()?;
+                    store.enable_unsynced_batches()?;
                 }
                 self.writable(order)?.write(offset, pieces)?;
             }
             Work::Sync => {
                 match self.syncs {
-                    _ if self.unnamed.is_some() => self.give_name(number)?,
+                    _ if self.unnamed.is_some() => self.finish_new_segment(number)?,
                     Syncs::AtOnce { .. } => self.file(number, Access::Write)?.file().sync_data()?,
                     Syncs::Later(unsynced) => {
                         let path = self.path(number);
@@ -286,12 +286,12 @@ impl Chain<'_> {
 
     fn sync_directories(&self) -> io::Result<()> {
         // The stream's parent directories may be new too.
-        let mut all = self.store.up_from(&self.stream);
+        let mut all = self.store.directories_to_sync(&self.stream);
         all.try_for_each(|directory| File::open(directory)?.sync_all())
     }
 
     /// Fsyncs a new segment's first commit batch, and then durably renames it to its final name.
-    fn give_name(&mut self, number: FileNumber) -> io::Result<()> {
+    fn finish_new_segment(&mut self, number: FileNumber) -> io::Result<()> {
         self.file(number, Access::Write)?.file().sync_data()?;
         let path = self.path(number);
         fs::rename(rewriting::unfinished(&path), &path)?;

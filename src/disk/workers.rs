@@ -7,7 +7,7 @@
 //!   would make streams wait for each other. On ext4 on a virtual disk, 1, 4 and 8 threads achieved
 //!   134, 1173 and 1970 fsyncs per second.
 //! - WAL chores have the highest priority.
-//! - Compaction has the lowest priority, and uses at most `PATIENT_THREADS` threads.
+//! - Compaction has the lowest priority, and uses at most `LOW_PRIORITY_THREADS` threads.
 //! - The queue needs no bound of its own, because a log has one commit batch in flight, and one
 //!   read per position being read.
 #![allow(
@@ -17,14 +17,14 @@
 )]
 
 use super::directory::StoreDirectory;
-use super::figures::{Kind, StoreFigures};
+use super::figures::{Kind, StoreStats};
 use super::job::{Disk, Job};
-use super::linked::Linked;
+use super::linked::ChainBuilder;
 use super::reserve::{LOW_BYTES, Reserve};
 use super::unsynced::Unsynced;
 use super::wal::chores::{ChoreDone, ChoreJob};
 use super::wal::directory::WalDirectory;
-use super::wal::thread::{Handover, WriteJob, write_batches};
+use super::wal::thread::{WriteJob, WriterQueue, write_batches};
 use super::wal::writer::WalWriter;
 use super::work::Syncs;
 use std::collections::VecDeque;
@@ -49,20 +49,20 @@ const THREADS_MIN: usize = 8;
 const THREADS_MAX: usize = 32;
 
 /// Maximum number of threads that do low-priority work.
-const PATIENT_THREADS: usize = 2;
+const LOW_PRIORITY_THREADS: usize = 2;
 
 /// A worker may have a file, its copy and their directory open.
-const DESCRIPTORS_A_THREAD: u64 = 3;
+const DESCRIPTORS_PER_THREAD: u64 = 3;
 /// Descriptors for a WAL under load: its active files, spares, files being replaced by larger ones,
 /// and its early log.
-const DESCRIPTORS_A_WAL: u64 = 7;
+const DESCRIPTORS_PER_WAL: u64 = 7;
 
 /// A cloneable handle to the workers. They exit when the last handle is dropped and the queue is
 /// empty.
 #[derive(Clone, Debug)]
 pub struct StoreWorkers {
     threads: Arc<StopOnDrop>,
-    linked: Linked,
+    linked: ChainBuilder,
 }
 
 /// A completion for a shard.
@@ -80,7 +80,7 @@ pub(super) enum Task {
     Chore(ChoreJob),
     /// A batch from a shard whose WAL has no thread yet. The worker starts the thread, because one
     /// started by the shard would inherit its CPU pinning.
-    Write(ShardId, WriteJob, Arc<Handover>),
+    Write(ShardId, WriteJob, Arc<WriterQueue>),
 }
 
 /// The queued tasks, by priority.
@@ -107,7 +107,7 @@ impl Jobs {
 
     fn take(&mut self) -> Option<Task> {
         let urgent = self.of_wals.pop_front().or_else(|| self.urgent.pop_front());
-        if urgent.is_none() && self.patient_threads < PATIENT_THREADS {
+        if urgent.is_none() && self.patient_threads < LOW_PRIORITY_THREADS {
             let task = self.patient.pop_front()?;
             self.patient_threads += 1;
             return Some(task);
@@ -183,7 +183,7 @@ impl StoreWorkers {
         // By default, a write beyond the process's file size limit kills the server. With any
         // handler installed, the write just fails.
         signal_hook::flag::register(libc::SIGXFSZ, Arc::default())?;
-        let figures = Arc::new(StoreFigures::default());
+        let figures = Arc::new(StoreStats::default());
         let shared = Arc::new(Shared {
             disk: Disk {
                 store: Arc::clone(store),
@@ -218,11 +218,11 @@ impl StoreWorkers {
         }
         Ok(StoreWorkers {
             threads: Arc::new(StopOnDrop { shared, flusher }),
-            linked: Linked::default(),
+            linked: ChainBuilder::default(),
         })
     }
 
-    pub fn figures(&self) -> &Arc<StoreFigures> {
+    pub fn figures(&self) -> &Arc<StoreStats> {
         &self.threads.shared.disk.figures
     }
 
@@ -230,7 +230,7 @@ impl StoreWorkers {
     pub fn descriptors(&self, shards: u64) -> u64 {
         let shared = &self.threads.shared;
         let held = shared.unsynced.as_ref().map_or(0, |it| it.files_max);
-        shared.threads as u64 * DESCRIPTORS_A_THREAD + shards * DESCRIPTORS_A_WAL + held
+        shared.threads as u64 * DESCRIPTORS_PER_THREAD + shards * DESCRIPTORS_PER_WAL + held
     }
 
     /// Creates the disk interface for a shard's WAL.
@@ -273,10 +273,10 @@ impl Shared {
             self.disk.figures.waits(bytes);
             self.disk.space.begin_commit_batch();
         }
-        self.give_to_worker(Task::Orders(job));
+        self.submit_task(Task::Orders(job));
     }
 
-    pub(super) fn give_to_worker(&self, task: Task) {
+    pub(super) fn submit_task(&self, task: Task) {
         self.queue.lock().work.add(task);
         self.queue.wake_one();
     }

@@ -6,8 +6,8 @@
 //!   the response, and browsers attach passwords and certificates automatically.
 
 use super::buckets::Key;
-use super::message::{self, Content, Word};
-use super::reader::Reading;
+use super::message::{self, Content, ProtocolWord};
+use super::reader::ReadSpec;
 use super::response::{Failure, JSON, Response, empty, set, whole};
 use super::session::{ReplyOptions, Session};
 use super::{HttpClient, events, keys, refusals, replay};
@@ -28,16 +28,16 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// The operation that a request maps to.
 enum Route {
     Description,
-    Subscribe(Word, Option<Word>),
-    Replay(Reading),
-    Keys(Reading),
+    Subscribe(ProtocolWord, Option<ProtocolWord>),
+    Replay(ReadSpec),
+    Keys(ReadSpec),
     Call(Call),
 }
 
 /// An operation after which the session can be reused.
 enum Call {
-    Publish(Word),
-    Request(Word, ReplyOptions),
+    Publish(ProtocolWord),
+    Request(ProtocolWord, ReplyOptions),
     Key(Key),
 }
 
@@ -155,7 +155,7 @@ impl Call {
                 refusals::check_status(&reply)?;
                 let status = match message::header(&reply, "Nats-Service-Error") {
                     Some(_) => StatusCode::BAD_GATEWAY,
-                    None => refusals::of_acknowledgement(&reply.body).unwrap_or(StatusCode::OK),
+                    None => refusals::status_of_ack(&reply.body).unwrap_or(StatusCode::OK),
                 };
                 Ok(message::shown(status, reply))
             }
@@ -185,12 +185,12 @@ fn route(head: &Parts) -> Result<Route, Failure> {
         "publish" => {
             only("POST")?;
             let [] = arguments(head, [])?;
-            Route::Call(Call::Publish(Word::literal(&decoded(rest)?)?))
+            Route::Call(Call::Publish(ProtocolWord::literal(&decoded(rest)?)?))
         }
         "request" => {
             only("POST")?;
             Route::Call(Call::Request(
-                Word::literal(&decoded(rest)?)?,
+                ProtocolWord::literal(&decoded(rest)?)?,
                 reply_options(head)?,
             ))
         }
@@ -198,8 +198,8 @@ fn route(head: &Parts) -> Result<Route, Failure> {
             only("GET")?;
             let [queue] = arguments(head, ["queue"])?;
             Route::Subscribe(
-                Word::pattern(&decoded(rest)?)?,
-                queue.as_deref().map(Word::literal).transpose()?,
+                ProtocolWord::pattern(&decoded(rest)?)?,
+                queue.as_deref().map(ProtocolWord::literal).transpose()?,
             )
         }
         "replay" => {
@@ -254,7 +254,7 @@ fn options_of(
     Ok(ReplyOptions {
         timeout: timeout
             .ok_or_else(|| Failure::bad("timeout must be a duration such as 2s, and at most 5m"))?,
-        inbox_prefix: Word::literal(prefix.as_deref().unwrap_or("_INBOX"))?,
+        inbox_prefix: ProtocolWord::literal(prefix.as_deref().unwrap_or("_INBOX"))?,
     })
 }
 

@@ -4,7 +4,7 @@
 //! permissions apply.
 
 use super::api::text;
-use super::message::{self, Content, Word, has_status};
+use super::message::{self, Content, ProtocolWord, has_status};
 use super::refusals;
 use super::response::{Failure, JSON, Response, set, whole};
 use super::session::{ReplyOptions, Session};
@@ -21,7 +21,7 @@ const NO_STREAM: u64 = 10059;
 
 pub(super) struct Key {
     stream: String,
-    subject: Word,
+    subject: ProtocolWord,
     options: ReplyOptions,
 }
 
@@ -38,7 +38,7 @@ impl Key {
         check_names(bucket, key)?;
         Ok(Key {
             stream: format!("KV_{bucket}"),
-            subject: Word::literal(&format!("$KV.{bucket}.{key}"))?,
+            subject: ProtocolWord::literal(&format!("$KV.{bucket}.{key}"))?,
             options,
         })
     }
@@ -73,7 +73,7 @@ impl Key {
                 .await?,
             "bucket",
         )?;
-        let revision = ack["seq"].as_u64().ok_or_else(misunderstood)?;
+        let revision = ack["seq"].as_u64().ok_or_else(invalid_jetstream_reply)?;
         Ok(tagged(
             whole(
                 StatusCode::OK,
@@ -114,7 +114,7 @@ impl Key {
     }
 
     async fn last(&self, session: &mut Session) -> Result<Entry, Failure> {
-        let direct = Word::literal(&format!(
+        let direct = ProtocolWord::literal(&format!(
             "$JS.API.DIRECT.GET.{}.{}",
             self.stream,
             self.subject.as_str()
@@ -137,7 +137,7 @@ impl Key {
                 let revision =
                     message::header(&message, "Nats-Sequence").and_then(|text| text.parse().ok());
                 Ok(Entry {
-                    revision: revision.ok_or_else(misunderstood)?,
+                    revision: revision.ok_or_else(invalid_jetstream_reply)?,
                     message,
                 })
             }
@@ -146,14 +146,14 @@ impl Key {
     }
 
     async fn last_without_direct(&self, session: &mut Session) -> Result<Entry, Failure> {
-        let subject = Word::literal(&format!("$JS.API.STREAM.MSG.GET.{}", self.stream))?;
+        let subject = ProtocolWord::literal(&format!("$JS.API.STREAM.MSG.GET.{}", self.stream))?;
         let request = Content::of(&json!({"last_by_subj": self.subject.as_str()}));
         let reply = session.request(&subject, &request, &self.options).await?;
         let stored = &answer(reply, "bucket")?["message"];
         let bytes = |name| {
             BASE64
                 .decode(stored[name].as_str().unwrap_or_default().as_bytes())
-                .map_err(|_| misunderstood())
+                .map_err(|_| invalid_jetstream_reply())
         };
         Ok(Entry {
             revision: stored["seq"].as_u64().unwrap_or_default(),
@@ -197,8 +197,8 @@ pub(super) fn check_names(bucket: &str, key: &str) -> Result<(), Failure> {
 /// message is not an error.
 pub(super) fn answer(reply: Option<ReceivedMessage>, what: &str) -> Result<Value, Failure> {
     let missing = || Failure::new(StatusCode::NOT_FOUND, format!("no such {what}"));
-    let answer: Value =
-        serde_json::from_slice(&reply.ok_or_else(missing)?.body).map_err(|_| misunderstood())?;
+    let answer: Value = serde_json::from_slice(&reply.ok_or_else(missing)?.body)
+        .map_err(|_| invalid_jetstream_reply())?;
     let status = match answer["error"]["err_code"].as_u64() {
         None | Some(NO_MESSAGE) => return Ok(answer),
         Some(NO_STREAM) => return Err(missing()),
@@ -210,7 +210,7 @@ pub(super) fn answer(reply: Option<ReceivedMessage>, what: &str) -> Result<Value
     ))
 }
 
-pub(super) fn misunderstood() -> Failure {
+pub(super) fn invalid_jetstream_reply() -> Failure {
     Failure::new(StatusCode::BAD_GATEWAY, "the reply is not one of JetStream")
 }
 

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use tokio_io_timeout::TimeoutStream;
 use tokio_rustls::TlsAcceptor;
 use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
-use trunkline_net::tasks::OnThisThread;
+use trunkline_net::tasks::LocalExecutor;
 use trunkline_protocols::wire::handshake::Refusal;
 use trunkline_protocols::wire::tls::{HTTP2, handshake};
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
@@ -42,7 +42,11 @@ const STREAM_BYTES: u16 = u16::MAX;
 pub(super) async fn serve(stream: TcpStream, client: HttpClient, permit: &Rc<ConnectionPermit>) {
     let limit = client.policy.websocket.as_ref().map(|own| own.timeout());
     let failures = client.failures.clone();
-    let served = or(try_serve(stream, client, permit), late(limit, permit)).await;
+    let served = or(
+        try_serve(stream, client, permit),
+        first_request_timeout(limit, permit),
+    )
+    .await;
     if served.is_err() {
         // Count this as expected: browsers leave connections idle, and probes use other protocols.
         let text = "an HTTP connection is broken, idle, or has sent no valid request";
@@ -51,7 +55,10 @@ pub(super) async fn serve(stream: TcpStream, client: HttpClient, permit: &Rc<Con
 }
 
 /// Completes, with a timeout error, only if the first request has not arrived within `limit`.
-async fn late(limit: Option<Duration>, permit: &ConnectionPermit) -> io::Result<()> {
+async fn first_request_timeout(
+    limit: Option<Duration>,
+    permit: &ConnectionPermit,
+) -> io::Result<()> {
     if let Some(limit) = limit {
         let before = permit.idle_period();
         sleep(limit).await;
@@ -77,7 +84,7 @@ async fn try_serve(
     stream.set_write_timeout(Some(STUCK_MAX));
     let stream = Box::pin(stream);
     let Some(tls) = client.policy.tls.clone() else {
-        return talk(stream, false, client, permit).await;
+        return serve_http(stream, false, client, permit).await;
     };
     if !tls.allow(client.server.clock.now()) {
         client.failures.count(Refusal::Throttled.failure());
@@ -113,7 +120,7 @@ async fn try_serve(
     client.secured = Some(Box::new(secured));
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
     let revoked = client.until_revoked();
-    or(revoked, talk(stream, is_http2, client, permit)).await
+    or(revoked, serve_http(stream, is_http2, client, permit)).await
 }
 
 /// Peeks at the ClientHello, without consuming it, to see whether it offers HTTP/2.
@@ -143,7 +150,7 @@ async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
     }
 }
 
-async fn talk(
+async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     is_http2: bool,
     client: HttpClient,
@@ -153,7 +160,7 @@ async fn talk(
     let own_permit = Rc::clone(permit);
     let service = service_fn(move |request: Request<Incoming>| {
         let client = Rc::clone(&client);
-        let asking = own_permit.asks();
+        let asking = own_permit.begin_request();
         async move {
             let wants_no_body = is_http2 && request.method() == Method::HEAD;
             let has_expect = request.headers().contains_key(EXPECT);
@@ -172,7 +179,7 @@ async fn talk(
                     // Only a streaming response keeps the connection active. A client that never
                     // reads a complete body counts as idle.
                     if response.body().is_stream() {
-                        response.body_mut().asked_by(asking);
+                        response.body_mut().set_request_guard(asking);
                     }
                     response.map(|body| body.map_guard(|()| None))
                 }
@@ -196,7 +203,7 @@ async fn talk(
             .with_upgrades();
         return connection.await.map_err(io::Error::other);
     }
-    let connection = http2::Builder::new(OnThisThread)
+    let connection = http2::Builder::new(LocalExecutor)
         .timer(TokioTimer::new())
         .enable_connect_protocol()
         .max_concurrent_streams(STREAMS_MAX)

@@ -11,8 +11,8 @@ use hyper::{Method, Request, Response, StatusCode};
 use std::sync::Arc;
 use trunkline_configuration::config::Console;
 use trunkline_monitor::relay::Visitor;
-use trunkline_monitor::reply::{Counted, Reply, TEXT};
-use trunkline_net::connection_permits::Asking;
+use trunkline_monitor::reply::{Reply, ResponseGuard, TEXT};
+use trunkline_net::connection_permits::RequestGuard;
 use trunkline_net::http_body::HttpBody;
 use trunkline_protocols::wire::websocket::Policy;
 
@@ -24,8 +24,8 @@ pub(super) async fn answer(
     request: Request<()>,
     client: &HttpClient,
     (console, login): (&Console, &Arc<Policy>),
-    asking: Asking,
-) -> Response<HttpBody<Option<Counted>>> {
+    asking: RequestGuard,
+) -> Response<HttpBody<Option<ResponseGuard>>> {
     let outgoing = &client.outgoing;
     let refuse = |status, text: String| {
         client.failures.count_status(status, &text);
@@ -33,7 +33,7 @@ pub(super) async fn answer(
         *response.status_mut() = status;
         response
     };
-    let is_login = websocket::is_asked_for(&request);
+    let is_login = websocket::is_upgrade_request(&request);
     let mut response = if let Err(why) = check(&request, is_login, console) {
         client.log_error(&format!("console request refused: {why}"));
         refuse(StatusCode::FORBIDDEN, why)
@@ -67,7 +67,7 @@ pub(super) async fn answer(
             },
         }
     };
-    response.body_mut().asked_by(asking);
+    response.body_mut().set_request_guard(asking);
     let headers = response.headers_mut();
     // Only the monitoring port allows cross-origin reads.
     headers.remove(ACCESS_CONTROL_ALLOW_ORIGIN);

@@ -3,7 +3,7 @@
 //! Very little is buffered here. A slow client's messages queue up in its session's outbox, so the
 //! usual slow consumer handling applies.
 
-use super::message::Word;
+use super::message::ProtocolWord;
 use super::response::{self, Failure, Response};
 use super::session::{EVENTS, Session};
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::timeout;
 use trunkline_net::connection_permits::STUCK_MAX;
-use trunkline_net::conversation::{Heard, ReceivedMessage};
+use trunkline_net::conversation::{ClientEvent, ReceivedMessage};
 use trunkline_protocols::protocol::headers;
 
 /// The heartbeat interval. Proxies close connections that stay idle for long.
@@ -32,8 +32,8 @@ struct EventStream {
 
 pub(super) async fn subscribe(
     mut session: Session,
-    pattern: &Word,
-    queue: Option<&Word>,
+    pattern: &ProtocolWord,
+    queue: Option<&ProtocolWord>,
 ) -> Result<Response, Failure> {
     let first = session.subscribe(pattern, queue).await?;
     let mut stream = EventStream {
@@ -72,7 +72,7 @@ impl EventStream {
                 poll_once(self.session.hear()).await
             };
             match heard.transpose()? {
-                Some(Heard::Message(message)) if message.subscription == EVENTS => {
+                Some(ClientEvent::Message(message)) if message.subscription == EVENTS => {
                     self.add(&message)
                 }
                 Some(_) => {}

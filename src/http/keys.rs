@@ -2,8 +2,8 @@
 //! last message for each key.
 
 use super::buckets::{check_names, is_deletion};
-use super::message::Word;
-use super::reader::{Reading, StreamReader};
+use super::message::ProtocolWord;
+use super::reader::{ReadSpec, StreamReader};
 use super::response::{Failure, JSON, Response, whole};
 use super::session::{ReplyOptions, Session};
 use hyper::StatusCode;
@@ -19,11 +19,11 @@ pub(super) fn reading(
     bucket: &str,
     filter: Option<&str>,
     options: ReplyOptions,
-) -> Result<Reading, Failure> {
+) -> Result<ReadSpec, Failure> {
     check_names(bucket, "")?;
-    Ok(Reading {
+    Ok(ReadSpec {
         stream: format!("KV_{bucket}"),
-        filter: Some(Word::pattern(&format!(
+        filter: Some(ProtocolWord::pattern(&format!(
             "$KV.{bucket}.{}",
             filter.unwrap_or(">")
         ))?),
@@ -32,7 +32,7 @@ pub(super) fn reading(
     })
 }
 
-pub(super) async fn list(session: Session, reading: Reading) -> Result<Response, Failure> {
+pub(super) async fn list(session: Session, reading: ReadSpec) -> Result<Response, Failure> {
     let mut reader = StreamReader::open(session, reading).await?;
     let keys = read_all(&mut reader).await;
     tokio::task::spawn_local(reader.close());
@@ -49,7 +49,7 @@ async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure
     while reader.left > 0 {
         let Some((_, message)) = reader.next().await? else {
             // The pending messages have been removed in the meantime, or the consumer was lost.
-            reader.count_again().await?;
+            reader.refresh_pending().await?;
             continue;
         };
         let key = message.subject.splitn(3, '.').nth(2).unwrap_or_default();

@@ -63,14 +63,14 @@ use trunkline_base::log::{Level, Record};
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Console;
 use trunkline_monitor::RelayedPages;
-use trunkline_monitor::reply::Outgoing;
+use trunkline_monitor::reply::ResponsesInFlight;
 use trunkline_net::connection_permits::ConnectionPermits;
 use trunkline_net::tasks;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::handshake::Relayed;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
-use trunkline_protocols::wire::tls::{Secured, revocation};
+use trunkline_protocols::wire::tls::{TlsInfo, revocation};
 use trunkline_runtime::directive::{Accepted, Directive};
 use trunkline_runtime::doorbell::Doorbells;
 
@@ -146,7 +146,7 @@ async fn accept(
     };
     let permits = ConnectionPermits::new(CONNECTIONS_MAX);
     let challenges = Rc::default();
-    let outgoing = Outgoing::default();
+    let outgoing = ResponsesInFlight::default();
     loop {
         let Ok((stream, address)) = listener.accept().await.map_err(failed) else {
             tokio::time::sleep(BACK_OFF).await;
@@ -190,13 +190,13 @@ struct HttpClient {
     /// The latest policies, for their revocation lists and the console's allowed origins.
     policies: watch::Receiver<ListenerPolicies>,
     address: SocketAddr,
-    secured: Option<Box<Secured>>,
+    secured: Option<Box<TlsInfo>>,
     pool: Pool,
     /// On the console's port: the hash of the last accepted credentials, and when they were
     /// checked.
     last_login: Cell<Option<([u8; 32], Now)>>,
     /// The console responses in flight, shared by all clients of the listener.
-    outgoing: Outgoing,
+    outgoing: ResponsesInFlight,
     /// Pending nkey challenges, shared by all clients of the listener.
     challenges: Rc<Challenges>,
 }
@@ -218,7 +218,7 @@ impl HttpClient {
         };
         self.server
             .bells
-            .tell_when_ready(ShardId(0), Directive::Place(accepted))
+            .send_async(ShardId(0), Directive::Place(accepted))
             .await;
     }
 

@@ -22,13 +22,13 @@ use std::time::Duration;
 
 /// Maximum number of idle sessions per connection.
 const IDLE_MAX: usize = 16;
-/// Maximum number of outstanding nonces per client. Each is kept for `CHALLENGE_KEPT`, and the
+/// Maximum number of outstanding nonces per client. Each is kept for `CHALLENGE_TTL`, and the
 /// server's authentication timeout also applies.
 const CHALLENGES_MAX: usize = 100;
-const CHALLENGE_KEPT: Duration = Duration::from_secs(10);
+const CHALLENGE_TTL: Duration = Duration::from_secs(10);
 /// How long a successful console login is cached. The console polls, and each login may cost a
 /// bcrypt or a callout.
-const LOGIN_KEPT: Duration = Duration::from_secs(60);
+const LOGIN_CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// Idle sessions, newest last, each with the hash of its `Authorization` header. Hashes prevent a
 /// timing attack behind a proxy, where many users share a connection.
@@ -79,7 +79,7 @@ impl HttpClient {
         if self
             .last_login
             .get()
-            .is_none_or(|(last, at)| last != own || now.since(at) > LOGIN_KEPT)
+            .is_none_or(|(last, at)| last != own || now.since(at) > LOGIN_CACHE_TTL)
         {
             self.session(&headers).await?;
             self.last_login.set(Some((own, now)));
@@ -156,7 +156,7 @@ impl Challenges {
         let key = (signer, nonce);
         all.insert(key.clone(), session);
         tokio::task::spawn_local(async move {
-            tokio::time::sleep(CHALLENGE_KEPT).await;
+            tokio::time::sleep(CHALLENGE_TTL).await;
             challenges.0.borrow_mut().remove(&key);
         });
         Failure::new(

@@ -19,25 +19,25 @@ const OWN: &str = "nats-";
 const OTHER: &str = "x-nats-header-";
 /// Maximum number of message headers copied into a response.
 const SHOWN_MAX: usize = 100;
-pub(super) const BODY_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A subject or queue name that is safe to put in a protocol line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Word(String);
+pub(super) struct ProtocolWord(String);
 
-impl Word {
-    pub(super) fn pattern(text: &str) -> Result<Word, Failure> {
-        Word::checked(text, |_| true)
+impl ProtocolWord {
+    pub(super) fn pattern(text: &str) -> Result<ProtocolWord, Failure> {
+        ProtocolWord::checked(text, |_| true)
     }
 
-    pub(super) fn literal(text: &str) -> Result<Word, Failure> {
-        Word::checked(text, |pattern| pattern.is_literal())
+    pub(super) fn literal(text: &str) -> Result<ProtocolWord, Failure> {
+        ProtocolWord::checked(text, |pattern| pattern.is_literal())
     }
 
-    fn checked(text: &str, fits: fn(Pattern<'_>) -> bool) -> Result<Word, Failure> {
+    fn checked(text: &str, fits: fn(Pattern<'_>) -> bool) -> Result<ProtocolWord, Failure> {
         let is_one_word = !text.contains(|letter: char| letter == ' ' || letter.is_control());
         if is_one_word && Pattern::new(text.as_bytes()).is_some_and(fits) {
-            Ok(Word(text.to_owned()))
+            Ok(ProtocolWord(text.to_owned()))
         } else {
             Err(Failure::bad(format!(
                 "{text:?} is not a valid subject here"
@@ -85,7 +85,7 @@ impl Content {
             }
         };
         let late = |_| Failure::new(StatusCode::REQUEST_TIMEOUT, "the body has not come in time");
-        tokio::time::timeout(BODY_WITHIN, read)
+        tokio::time::timeout(BODY_TIMEOUT, read)
             .await
             .map_err(late)?
     }
@@ -113,7 +113,15 @@ fn header_block(http: &HeaderMap) -> Vec<u8> {
             .or(own)
             .filter(|name| !name.is_empty())
         {
-            lines.extend([spelled(name).as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+            lines.extend(
+                [
+                    canonical_header_name(name).as_bytes(),
+                    b": ",
+                    value.as_bytes(),
+                    b"\r\n",
+                ]
+                .concat(),
+            );
         }
     }
     if lines.is_empty() {
@@ -125,7 +133,7 @@ fn header_block(http: &HeaderMap) -> Vec<u8> {
 
 /// Restores a header name's capitalization, which HTTP loses but NATS depends on: `nats-msg-id`
 /// becomes `Nats-Msg-Id`.
-fn spelled(name: &str) -> String {
+fn canonical_header_name(name: &str) -> String {
     let word = |word: &str| match (word, word.split_at_checked(1)) {
         ("ttl" | "kv", _) | (_, None) => word.to_ascii_uppercase(),
         (_, Some((first, rest))) => first.to_ascii_uppercase() + rest,

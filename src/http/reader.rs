@@ -4,29 +4,29 @@
 //! backlog. After a gap or the loss of its consumer, it creates a new consumer that starts after
 //! the last message read.
 
-use super::buckets::{answer, misunderstood};
-use super::message::{Content, Word, has_status};
+use super::buckets::{answer, invalid_jetstream_reply};
+use super::message::{Content, ProtocolWord, has_status};
 use super::response::Failure;
 use super::session::{EVENTS, ReplyOptions, Session};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::timeout;
 use trunkline_jetstream::consumer::{DeliveryNumbers, read_ack};
-use trunkline_net::conversation::{Heard, ReceivedMessage};
+use trunkline_net::conversation::{ClientEvent, ReceivedMessage};
 
 /// The batch size, byte limit and expiry of one pull request.
 const PULL_MESSAGES: u64 = 256;
 const PULL_BYTES: usize = 1 << 20;
 const PULL_EXPIRES: Duration = Duration::from_secs(5);
 /// The consumer's inactive threshold: how long it survives if the reader cannot delete it.
-const CONSUMER_KEPT: Duration = Duration::from_secs(30);
+const CONSUMER_INACTIVE_THRESHOLD: Duration = Duration::from_secs(30);
 /// The delay before a lost consumer is recreated.
 const BACK_OFF: Duration = Duration::from_millis(250);
 
 /// Specifies which messages of a stream to read.
-pub(super) struct Reading {
+pub(super) struct ReadSpec {
     pub(super) stream: String,
-    pub(super) filter: Option<Word>,
+    pub(super) filter: Option<ProtocolWord>,
     /// The consumer configuration fields that set the start position and what is delivered.
     pub(super) config: Value,
     pub(super) options: ReplyOptions,
@@ -34,8 +34,8 @@ pub(super) struct Reading {
 
 pub(super) struct StreamReader {
     pub(super) session: Session,
-    reading: Reading,
-    inbox: Word,
+    reading: ReadSpec,
+    inbox: ProtocolWord,
     /// A counter that makes consumer names and pull reply subjects unique.
     serial: u64,
     consumer: Option<String>,
@@ -51,7 +51,7 @@ pub(super) struct StreamReader {
 impl StreamReader {
     pub(super) async fn open(
         mut session: Session,
-        reading: Reading,
+        reading: ReadSpec,
     ) -> Result<StreamReader, Failure> {
         let inbox = session.subscribe_inbox(&reading.options).await?;
         let mut reader = StreamReader {
@@ -78,7 +78,7 @@ impl StreamReader {
                 self.create_consumer().await?;
             }
             if self.pull.is_none() {
-                self.begin_pull()?;
+                self.start_pull()?;
             }
             let Ok(heard) = timeout(2 * PULL_EXPIRES, self.session.hear()).await else {
                 self.consumer = None;
@@ -86,7 +86,7 @@ impl StreamReader {
                 return Ok(None);
             };
             let message = match heard? {
-                Heard::Message(message) if message.subscription == EVENTS => message,
+                ClientEvent::Message(message) if message.subscription == EVENTS => message,
                 _ => continue,
             };
             if let Some(numbers) = self.accept(&message) {
@@ -106,13 +106,13 @@ impl StreamReader {
     }
 
     /// Refreshes `left` by creating a new consumer.
-    pub(super) async fn count_again(&mut self) -> Result<(), Failure> {
+    pub(super) async fn refresh_pending(&mut self) -> Result<(), Failure> {
         self.pull = None;
         self.create_consumer().await
     }
 
     /// Whether the outstanding pull can still deliver pending messages.
-    pub(super) fn has_more_at_hand(&self) -> bool {
+    pub(super) fn has_buffered_pull(&self) -> bool {
         self.left > 0 && self.pull.is_some()
     }
 
@@ -122,7 +122,7 @@ impl StreamReader {
         let subject = self
             .consumer
             .map(|name| format!("$JS.API.CONSUMER.DELETE.{stream}.{name}"));
-        if let Some(Ok(subject)) = subject.as_deref().map(Word::literal) {
+        if let Some(Ok(subject)) = subject.as_deref().map(ProtocolWord::literal) {
             let _ = self
                 .session
                 .request(&subject, &Content::default(), &self.reading.options)
@@ -164,10 +164,10 @@ impl StreamReader {
         self.reading.config["opt_start_seq"] = json!(sequence);
     }
 
-    fn begin_pull(&mut self) -> Result<(), Failure> {
+    fn start_pull(&mut self) -> Result<(), Failure> {
         let stream = &self.reading.stream;
         let name = self.consumer.as_deref().unwrap_or_default();
-        let subject = Word::literal(&format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}"))?;
+        let subject = ProtocolWord::literal(&format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}"))?;
         // Leave room for the largest possible message, including its subjects.
         let bytes = PULL_BYTES + self.session.info.max_payload;
         let body =
@@ -182,7 +182,7 @@ impl StreamReader {
     async fn create_consumer(&mut self) -> Result<(), Failure> {
         self.serial += 1;
         let name = format!("http-{}-{}", self.session.name(), self.serial);
-        let Reading {
+        let ReadSpec {
             stream,
             filter,
             config,
@@ -194,7 +194,7 @@ impl StreamReader {
         config["ack_policy"] = json!("none");
         config["mem_storage"] = json!(true);
         config["num_replicas"] = json!(1);
-        config["inactive_threshold"] = json!(nanos(CONSUMER_KEPT));
+        config["inactive_threshold"] = json!(nanos(CONSUMER_INACTIVE_THRESHOLD));
         if let Some(filter) = filter {
             // Append the filter to the subject, as the client libraries do, so that permissions can
             // match on it.
@@ -204,7 +204,7 @@ impl StreamReader {
         let request = Content::of(&json!({"stream_name": stream, "config": config}));
         let reply = self
             .session
-            .request(&Word::pattern(&subject)?, &request, options)
+            .request(&ProtocolWord::pattern(&subject)?, &request, options)
             .await?;
         let what = if stream.starts_with("KV_") {
             "bucket"
@@ -212,12 +212,14 @@ impl StreamReader {
             "stream"
         };
         let info = answer(reply, what)?;
-        self.left = info["num_pending"].as_u64().ok_or_else(misunderstood)?;
+        self.left = info["num_pending"]
+            .as_u64()
+            .ok_or_else(invalid_jetstream_reply)?;
         if self.reading.config["deliver_policy"] == "new" {
             self.begin_at(
                 info["delivered"]["stream_seq"]
                     .as_u64()
-                    .ok_or_else(misunderstood)?
+                    .ok_or_else(invalid_jetstream_reply)?
                     + 1,
             );
         }

@@ -31,7 +31,7 @@ pub(super) fn status_of(error: &Value) -> StatusCode {
 }
 
 /// The HTTP status for a publish ack that rejects the message. `None` for any other reply.
-pub(super) fn of_acknowledgement(reply: &[u8]) -> Option<StatusCode> {
+pub(super) fn status_of_ack(reply: &[u8]) -> Option<StatusCode> {
     if !reply.starts_with(b"{\"error\":{") || reply.len() > REFUSAL_BYTES_MAX {
         return None;
     }

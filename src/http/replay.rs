@@ -3,8 +3,8 @@
 
 use super::api::text;
 use super::events::{BATCH_BYTES, closed, event_of, send};
-use super::message::Word;
-use super::reader::{Reading, StreamReader};
+use super::message::ProtocolWord;
+use super::reader::{ReadSpec, StreamReader};
 use super::response::{self, Failure, Response};
 use super::session::{ReplyOptions, Session};
 use bytes::Bytes;
@@ -23,8 +23,8 @@ pub(super) fn reading(
     from: Option<&str>,
     filter: Option<&str>,
     options: ReplyOptions,
-) -> Result<Reading, Failure> {
-    if stream.contains(['.', '/']) || Word::literal(stream).is_err() {
+) -> Result<ReadSpec, Failure> {
+    if stream.contains(['.', '/']) || ProtocolWord::literal(stream).is_err() {
         return Err(Failure::bad(format!(
             "{stream:?} is not the name of a stream"
         )));
@@ -40,9 +40,9 @@ pub(super) fn reading(
         (None, Some("new"), _) => json!({"deliver_policy": "new"}),
         (.., start) => json!({"deliver_policy": "by_start_sequence", "opt_start_seq": start}),
     };
-    Ok(Reading {
+    Ok(ReadSpec {
         stream: stream.to_owned(),
-        filter: filter.map(Word::pattern).transpose()?,
+        filter: filter.map(ProtocolWord::pattern).transpose()?,
         config,
         options,
     })
@@ -51,7 +51,7 @@ pub(super) fn reading(
 pub(super) async fn replay(
     head: &Parts,
     session: Session,
-    reading: Reading,
+    reading: ReadSpec,
 ) -> Result<Response, Failure> {
     let (sender, receiver) = channel(1);
     let mut reader = match StreamReader::open(session, reading).await {
@@ -88,7 +88,7 @@ async fn send_all(reader: &mut StreamReader, sender: &Sender<Bytes>) {
                 event["sequence"] = json!(numbers.stream_sequence);
                 event["time"] = json!(rfc3339(Duration::from_nanos(numbers.time)));
                 batch += &format!("id: {}\ndata: {event}\n\n", numbers.stream_sequence);
-                if reader.has_more_at_hand() && batch.len() < BATCH_BYTES {
+                if reader.has_buffered_pull() && batch.len() < BATCH_BYTES {
                     continue;
                 }
             }

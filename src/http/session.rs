@@ -4,7 +4,7 @@
 
 use super::HttpClient;
 use super::failures::FailureCounter;
-use super::message::{Content, Word, has_status};
+use super::message::{Content, ProtocolWord, has_status};
 use super::response::Failure;
 use futures_lite::future::poll_once;
 use hyper::StatusCode;
@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use std::io;
 use std::time::Duration;
 use tokio::sync::watch;
-use trunkline_net::conversation::{Conversation, Heard, ReceivedMessage, socket_pair};
-use trunkline_protocols::wire::handshake::{ClientFacts, Relayed};
+use trunkline_net::conversation::{ClientEvent, LocalClient, ReceivedMessage, socket_pair};
+use trunkline_protocols::wire::handshake::{HandshakeInfo, Relayed};
 use trunkline_protocols::wire::listener::ListenerPolicies;
 
 /// The SIDs of the session's two subscriptions.
@@ -22,13 +22,13 @@ const INBOX: usize = 0;
 pub(super) const EVENTS: usize = 1;
 
 pub(super) struct Session {
-    conversation: Conversation,
+    conversation: LocalClient,
     pub(super) info: Info,
     pub(super) failures: FailureCounter,
     /// The secret token in the session's reply subjects. `prefix` is the inbox prefix that is
     /// currently subscribed.
     inbox: String,
-    prefix: Option<Word>,
+    prefix: Option<ProtocolWord>,
     requests: u64,
     /// Whether the server may still respond to an earlier request, or may have closed the session.
     is_unsettled: bool,
@@ -48,7 +48,7 @@ pub(super) struct Info {
 
 /// How a request waits for its reply.
 pub(super) struct ReplyOptions {
-    pub(super) inbox_prefix: Word,
+    pub(super) inbox_prefix: ProtocolWord,
     pub(super) timeout: Duration,
 }
 
@@ -56,7 +56,7 @@ impl Session {
     /// Connects to a shard and reads its `INFO`.
     pub(super) async fn open(client: &HttpClient) -> Result<Session, Failure> {
         let (ours, theirs) = socket_pair()?;
-        let facts = ClientFacts {
+        let facts = HandshakeInfo {
             secured: client.secured.clone(),
             introduction: None,
         };
@@ -70,7 +70,7 @@ impl Session {
             )
             .await;
         let inbox = client.server.secrets.borrow_mut().name();
-        let conversation = Conversation::on(ours);
+        let conversation = LocalClient::on(ours);
         let mut session = Session {
             conversation,
             info: Info::default(),
@@ -104,7 +104,7 @@ impl Session {
     /// Publishes a message, and waits until the server has processed it.
     pub(super) async fn publish(
         &mut self,
-        subject: &Word,
+        subject: &ProtocolWord,
         content: &Content,
     ) -> Result<(), Failure> {
         self.write(subject, "", content)?;
@@ -115,17 +115,19 @@ impl Session {
     /// first message if it has already arrived.
     pub(super) async fn subscribe(
         &mut self,
-        pattern: &Word,
-        queue: Option<&Word>,
+        pattern: &ProtocolWord,
+        queue: Option<&ProtocolWord>,
     ) -> Result<Option<ReceivedMessage>, Failure> {
-        let queue = queue.map_or("", Word::as_str);
+        let queue = queue.map_or("", ProtocolWord::as_str);
         let lines = format!("SUB {} {queue} {EVENTS}\r\nPING\r\n", pattern.as_str());
         let sent = self.conversation.send(lines.as_bytes()).await;
-        sent.map_err(|error| self.explain_loss(error))?;
+        sent.map_err(|error| self.disconnect_failure(error))?;
         loop {
             match self.hear().await? {
-                Heard::Pong => return Ok(None),
-                Heard::Message(first) if first.subscription == EVENTS => return Ok(Some(first)),
+                ClientEvent::Pong => return Ok(None),
+                ClientEvent::Message(first) if first.subscription == EVENTS => {
+                    return Ok(Some(first));
+                }
                 _ => {}
             }
         }
@@ -135,10 +137,10 @@ impl Session {
     pub(super) async fn subscribe_inbox(
         &mut self,
         options: &ReplyOptions,
-    ) -> Result<Word, Failure> {
+    ) -> Result<ProtocolWord, Failure> {
         let inbox = format!("{}.{}-all", options.inbox_prefix.as_str(), self.inbox);
         self.order(&format!("SUB {inbox}.* {EVENTS}\r\n")).await?;
-        Word::literal(&inbox)
+        ProtocolWord::literal(&inbox)
     }
 
     /// A name unique to this session. It is too short to reveal the inbox.
@@ -149,7 +151,7 @@ impl Session {
     /// Sends a request and returns the first reply, or `None` if there are no responders.
     pub(super) async fn request(
         &mut self,
-        subject: &Word,
+        subject: &ProtocolWord,
         content: &Content,
         options: &ReplyOptions,
     ) -> Result<Option<ReceivedMessage>, Failure> {
@@ -167,7 +169,7 @@ impl Session {
         self.is_unsettled = true;
         let answer = async {
             loop {
-                if let Heard::Message(message) = self.hear().await?
+                if let ClientEvent::Message(message) = self.hear().await?
                     && message.subject == reply
                 {
                     self.is_unsettled = false;
@@ -192,13 +194,13 @@ impl Session {
     }
 
     /// Receives the next event. Cancel-safe.
-    pub(super) async fn hear(&mut self) -> Result<Heard, Failure> {
+    pub(super) async fn hear(&mut self) -> Result<ClientEvent, Failure> {
         let heard = self.conversation.hear().await;
-        match heard.map_err(|error| self.explain_loss(error))? {
-            Heard::Error(text) => Err(Failure::of_session(text)),
-            Heard::Info(json) => {
+        match heard.map_err(|error| self.disconnect_failure(error))? {
+            ClientEvent::Error(text) => Err(Failure::of_session(text)),
+            ClientEvent::Info(json) => {
                 self.info = serde_json::from_slice(&json).unwrap_or_default();
-                Ok(Heard::Info(json))
+                Ok(ClientEvent::Info(json))
             }
             heard => Ok(heard),
         }
@@ -207,14 +209,14 @@ impl Session {
     /// Queues a publish, which is flushed by the next `hear` or `order`.
     pub(super) fn write(
         &mut self,
-        subject: &Word,
+        subject: &ProtocolWord,
         reply: &str,
         content: &Content,
     ) -> Result<(), Failure> {
         if !self.info.headers && !content.headers.is_empty() {
             return Err(Failure::bad("this server does not support headers"));
         }
-        self.conversation.request_later(
+        self.conversation.queue_request(
             subject.as_str(),
             reply,
             &content.headers,
@@ -224,7 +226,7 @@ impl Session {
     }
 
     /// Converts the loss of the connection to the shard into a failure.
-    fn explain_loss(&self, error: io::Error) -> Failure {
+    fn disconnect_failure(&self, error: io::Error) -> Failure {
         match self.policies.has_changed() {
             Ok(_) => error.into(),
             Err(_) => Failure::new(
@@ -244,15 +246,17 @@ impl Session {
             .await
             .is_err()
         {
-            self.conversation.forget_unwritten();
+            self.conversation.discard_unwritten();
         }
         let mut outcome = Ok(());
         loop {
             match self.conversation.hear().await {
-                Ok(Heard::Pong) => break,
-                Ok(Heard::Error(text)) => outcome = outcome.and(Err(Failure::of_session(text))),
+                Ok(ClientEvent::Pong) => break,
+                Ok(ClientEvent::Error(text)) => {
+                    outcome = outcome.and(Err(Failure::of_session(text)))
+                }
                 Ok(_) => {}
-                Err(error) => return outcome.and(Err(self.explain_loss(error))),
+                Err(error) => return outcome.and(Err(self.disconnect_failure(error))),
             }
         }
         self.is_unsettled = false;

@@ -4,7 +4,7 @@
 //! sending would then get a reset instead of the response, and one that has the response would lose
 //! its next request. HTTP/2 ends only the stream.
 
-use super::message::BODY_WITHIN;
+use super::message::BODY_TIMEOUT;
 use hyper::Response;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
@@ -24,7 +24,7 @@ pub(super) fn discard<B>(mut body: Incoming, has_expect: bool, response: &mut Re
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
     }
-    tokio::task::spawn_local(timeout(BODY_WITHIN, async move {
+    tokio::task::spawn_local(timeout(BODY_TIMEOUT, async move {
         while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {}
     }));
 }

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use tokio::io::{AsyncWriteExt, copy};
 use tokio::net::UnixStream;
 use tokio_io_timeout::TimeoutWriter;
-use trunkline_net::connection_permits::{Asking, STUCK_MAX};
+use trunkline_net::connection_permits::{RequestGuard, STUCK_MAX};
 use trunkline_net::conversation::socket_pair;
-use trunkline_protocols::wire::handshake::{ClientFacts, Refusal, Relayed};
+use trunkline_protocols::wire::handshake::{HandshakeInfo, Refusal, Relayed};
 use trunkline_protocols::wire::websocket::framing::Framing;
 use trunkline_protocols::wire::websocket::{Policy, upgrade};
 
@@ -27,7 +27,7 @@ const UPGRADE: &str =
     "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
 
 /// Whether the request attempts a WebSocket upgrade, validly or not.
-pub(super) fn is_asked_for(request: &Request<()>) -> bool {
+pub(super) fn is_upgrade_request(request: &Request<()>) -> bool {
     let mut upgrades = request.headers().get_all(header::UPGRADE).iter();
     request.method() == Method::CONNECT
         || upgrades.any(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"))
@@ -37,7 +37,7 @@ pub(super) async fn answer(
     request: Request<()>,
     client: &HttpClient,
     policy: &Arc<Policy>,
-    asking: Asking,
+    asking: RequestGuard,
 ) -> Response {
     open(request, client, policy, asking)
         .await
@@ -54,7 +54,7 @@ async fn open(
     request: Request<()>,
     client: &HttpClient,
     policy: &Arc<Policy>,
-    asking: Asking,
+    asking: RequestGuard,
 ) -> Result<Response, Failure> {
     let protocol = request.extensions().get::<Protocol>().map(Protocol::as_str);
     let is_http2 = request.version() == Version::HTTP_2;
@@ -70,7 +70,7 @@ async fn open(
     let accepted = accepted.ok_or_else(|| Failure::bad("malformed request"))?;
     let (ours, theirs) = socket_pair()?;
     let relayed = Relayed {
-        facts: ClientFacts {
+        facts: HandshakeInfo {
             secured: client.secured.clone(),
             introduction: Some(Box::new(accepted.introduction)),
         },
@@ -85,7 +85,7 @@ async fn open(
     } else {
         switch_protocols(&request)
     };
-    tokio::task::spawn_local(pass_on(hyper::upgrade::on(request), ours, asking));
+    tokio::task::spawn_local(relay(hyper::upgrade::on(request), ours, asking));
     for (name, value) in upgrade::agreed_headers(accepted.agreement, policy) {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), value.try_into()) {
             response.headers_mut().append(name, value);
@@ -124,7 +124,11 @@ fn as_http1(request: &Request<()>) -> Vec<u8> {
 }
 
 /// Relays bytes in both directions, until the session ends or the client stops reading.
-async fn pass_on(stream: OnUpgrade, mut session: UnixStream, _asking: Asking) -> io::Result<()> {
+async fn relay(
+    stream: OnUpgrade,
+    mut session: UnixStream,
+    _asking: RequestGuard,
+) -> io::Result<()> {
     let stream = TokioIo::new(stream.await.map_err(io::Error::other)?);
     let (mut from_client, to_client) = tokio::io::split(stream);
     let mut to_client = TimeoutWriter::new(to_client);

@@ -12,7 +12,7 @@
 //! that is too much. It then frees its cache, or rejects requests that would need more.
 
 use super::config::Storage;
-use super::room::{Rooms, signed};
+use super::room::{ClusterFreeSpace, signed};
 use std::cell::Cell;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -31,7 +31,7 @@ pub struct Capacity {
     /// disk.
     pub replication: Arc<Budget>,
     /// The free space of the other servers in a cluster.
-    pub rooms: Arc<Rooms>,
+    pub rooms: Arc<ClusterFreeSpace>,
     /// The memory for caching records from files.
     pub cache: Arc<FairPool>,
     /// The memory for the streams' message indexes.
@@ -43,12 +43,12 @@ pub struct Capacity {
     pub tuning: OnceLock<Tuning>,
     /// Liveness data on the other servers of a cluster, which the links of all shards update.
     pub signs: Liveness,
-    pub domain: DomainFacts,
+    pub domain: DomainInfo,
 }
 
 /// The state from which a leaf node decides whether to defer to its hub's JetStream.
 #[derive(Debug, Default)]
-pub struct DomainFacts {
+pub struct DomainInfo {
     /// A system account link has reached a hub with the same domain as this server.
     pub is_that_of_hub: AtomicBool,
     /// This server or its cluster has had a stream since startup.
@@ -56,7 +56,7 @@ pub struct DomainFacts {
     pub knows_catalog: AtomicBool,
 }
 
-impl DomainFacts {
+impl DomainInfo {
     pub fn note_stream(&self) {
         self.has_streams
             .store(true, std::sync::atomic::Ordering::Relaxed);
@@ -220,7 +220,7 @@ impl Capacity {
             fast_batches: OpenBatches::default(),
             tuning: OnceLock::new(),
             signs: Liveness::default(),
-            domain: DomainFacts::default(),
+            domain: DomainInfo::default(),
         }
     }
 

@@ -4,7 +4,7 @@
 use crate::ids::{LogId, StreamId};
 use trunkline_base::ids::ConnectionId;
 use trunkline_log::{FileOp, FileResult, Ticket};
-use trunkline_wal::{Deferral, News, Update};
+use trunkline_wal::{Deferral, MemberEvent, Update};
 
 /// A request from a log's owner to its shard's WAL.
 #[derive(Debug)]
@@ -16,14 +16,14 @@ pub enum WalRequest {
     },
     Update(Update),
     /// The stream has no file operation in flight, and wants to move to another shard. The response
-    /// is [`WalNews::Left`].
+    /// is [`WalEvent::Left`].
     Leave(StreamId),
 }
 
 /// An event from the WAL about a stream.
 #[derive(Clone, Copy, Debug)]
-pub enum WalNews {
-    Member(News),
+pub enum WalEvent {
+    Member(MemberEvent),
     /// The WAL no longer holds any data of the stream.
     Left,
 }

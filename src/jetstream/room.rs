@@ -34,9 +34,9 @@ const MARGIN: i64 = 256 << 10;
 /// The free space of all servers, shared by the hosts and the coordinator. Arrays are indexed by
 /// storage type.
 #[derive(Debug, Default)]
-pub struct Rooms {
+pub struct ClusterFreeSpace {
     /// Slots are allocated in order, and never freed.
-    peers: OnceLock<Box<[PeerRoom]>>,
+    peers: OnceLock<Box<[PeerFreeSpace]>>,
     /// Some server is so close to its limit that leaders must check every message.
     pub is_short: [AtomicBool; 2],
     /// The growth of all local streams since the last report, and the growth that triggers another.
@@ -54,7 +54,7 @@ pub struct Rooms {
 
 /// The free space of another server.
 #[derive(Debug, Default)]
-pub struct PeerRoom {
+pub struct PeerFreeSpace {
     peer: AtomicU64,
     /// The streams that are led here with a member there (`led`), and the reverse (`followed`).
     pub led: [Tally; 2],
@@ -66,7 +66,7 @@ pub struct PeerRoom {
     pub disk_ceiling: AtomicI64,
     /// The space for entries on its disk. Removals only add to it once their files are gone.
     pub disk: AtomicI64,
-    /// That server's own [`Rooms::slack`].
+    /// That server's own [`ClusterFreeSpace::slack`].
     pub slack: [AtomicI64; 2],
 }
 
@@ -83,7 +83,7 @@ pub struct Tally {
 
 /// The free space that a majority of a group has for new messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MajorityRoom {
+pub struct MajorityFreeSpace {
     /// Within `max_file_store` or `max_memory_store`.
     pub store: u64,
     pub disk: u64,
@@ -92,7 +92,7 @@ pub struct MajorityRoom {
 /// One open stream's contribution to the sums.
 #[derive(Debug)]
 pub struct Claim {
-    rooms: Arc<Rooms>,
+    rooms: Arc<ClusterFreeSpace>,
     kind: usize,
     digest: u64,
     /// The bytes that are included in the sums.
@@ -125,9 +125,9 @@ fn mix(number: u64) -> u64 {
     (spread ^ spread >> 29).wrapping_mul(0xBF58_476D_1CE4_E5B9)
 }
 
-impl Rooms {
-    fn table(&self) -> &[PeerRoom] {
-        let new = || (0..PEERS_MAX).map(|_| PeerRoom::default()).collect();
+impl ClusterFreeSpace {
+    fn table(&self) -> &[PeerFreeSpace] {
+        let new = || (0..PEERS_MAX).map(|_| PeerFreeSpace::default()).collect();
         self.peers.get_or_init(new)
     }
 
@@ -150,17 +150,17 @@ impl Rooms {
         is_news
     }
 
-    pub fn of(&self, peer: Peer) -> Option<&PeerRoom> {
+    pub fn of(&self, peer: Peer) -> Option<&PeerFreeSpace> {
         Some(&self.table()[self.place_of(peer)?])
     }
 
-    pub fn all(&self) -> impl Iterator<Item = (Peer, &PeerRoom)> {
+    pub fn all(&self) -> impl Iterator<Item = (Peer, &PeerFreeSpace)> {
         let all = self.table().iter().map(|one| (one.peer(), one));
         all.take_while(|(peer, _)| peer.0 != 0)
     }
 }
 
-impl PeerRoom {
+impl PeerFreeSpace {
     fn peer(&self) -> Peer {
         Peer(self.peer.load(Relaxed))
     }
@@ -175,9 +175,9 @@ impl PeerRoom {
 
     /// The server's free space once it has stored everything that the local leaders have, plus
     /// `untold` bytes.
-    pub fn room(&self, kind: usize, untold: i64) -> MajorityRoom {
+    pub fn room(&self, kind: usize, untold: i64) -> MajorityFreeSpace {
         if !self.has_reported.load(Relaxed) {
-            return MajorityRoom::UNLIMITED;
+            return MajorityFreeSpace::UNLIMITED;
         }
         let grown = self.led[kind].grown.load(Relaxed) + untold;
         let disk = match kind {
@@ -185,7 +185,7 @@ impl PeerRoom {
             _ => UNLIMITED,
         };
         let store = self.ceiling[kind].load(Relaxed) - grown;
-        MajorityRoom {
+        MajorityFreeSpace {
             store: store.max(0).unsigned_abs(),
             disk: disk.max(0).unsigned_abs(),
         }
@@ -198,8 +198,8 @@ impl Tally {
     }
 }
 
-impl MajorityRoom {
-    pub(crate) const UNLIMITED: MajorityRoom = MajorityRoom {
+impl MajorityFreeSpace {
+    pub(crate) const UNLIMITED: MajorityFreeSpace = MajorityFreeSpace {
         store: u64::MAX,
         disk: u64::MAX,
     };
@@ -208,7 +208,7 @@ impl MajorityRoom {
 impl Claim {
     /// Creates the claim for a stream with this number, storage type and size, which has no group
     /// yet.
-    pub fn new(rooms: &Arc<Rooms>, number: u64, kind: usize, bytes: u64) -> Claim {
+    pub fn new(rooms: &Arc<ClusterFreeSpace>, number: u64, kind: usize, bytes: u64) -> Claim {
         Claim {
             rooms: Arc::clone(rooms),
             kind,
@@ -295,33 +295,36 @@ impl Claim {
     }
 
     /// The servers of the other voters. `None` represents a server without a slot.
-    fn voters(&self) -> impl Iterator<Item = Option<&PeerRoom>> + Clone {
+    fn voters(&self) -> impl Iterator<Item = Option<&PeerFreeSpace>> + Clone {
         let voters = self.others.iter().filter(|(_, votes)| *votes);
         voters.map(|(place, _)| place.map(|place| &self.rooms.table()[place]))
     }
 
     /// For a leader of size `bytes`: the free space of the followers that complete its majority.
     #[inline]
-    pub fn majority_room(&self, bytes: u64) -> MajorityRoom {
+    pub fn majority_room(&self, bytes: u64) -> MajorityFreeSpace {
         if self.leader == Leader::Here && self.majority > 1 && self.is_short() {
             self.find_majority_room(signed(bytes) - signed(self.bytes))
         } else {
-            MajorityRoom::UNLIMITED
+            MajorityFreeSpace::UNLIMITED
         }
     }
 
-    fn find_majority_room(&self, untold: i64) -> MajorityRoom {
+    fn find_majority_room(&self, untold: i64) -> MajorityFreeSpace {
         let up = (self.voters()).filter(|it| it.is_none_or(|it| !it.is_down.load(Relaxed)));
-        let rooms =
-            up.map(|it| it.map_or(MajorityRoom::UNLIMITED, |it| it.room(self.kind, untold)));
-        let order = |room: &MajorityRoom| (room.store.min(room.disk), room.disk);
-        let has_majority = |room: &MajorityRoom| {
+        let rooms = up.map(|it| {
+            it.map_or(MajorityFreeSpace::UNLIMITED, |it| {
+                it.room(self.kind, untold)
+            })
+        });
+        let order = |room: &MajorityFreeSpace| (room.store.min(room.disk), room.disk);
+        let has_majority = |room: &MajorityFreeSpace| {
             let as_good = rooms.clone().filter(|other| order(other) >= order(room));
             1 + as_good.count() >= self.majority
         };
         // If too few servers are up, the group's problem is not a lack of space.
         let best = rooms.clone().filter(has_majority).max_by_key(order);
-        best.unwrap_or(MajorityRoom::UNLIMITED)
+        best.unwrap_or(MajorityFreeSpace::UNLIMITED)
     }
 
     /// For a leader of size `bytes`: the voters' servers that have no more free space than its
@@ -329,8 +332,11 @@ impl Claim {
     pub(crate) fn tightest_peers(&self, bytes: u64) -> impl Iterator<Item = Peer> {
         let room = self.majority_room(bytes);
         let untold = signed(bytes) - signed(self.bytes);
-        let is_tight = move |it: &&PeerRoom| it.room(self.kind, untold).store <= room.store;
-        self.voters().flatten().filter(is_tight).map(PeerRoom::peer)
+        let is_tight = move |it: &&PeerFreeSpace| it.room(self.kind, untold).store <= room.store;
+        self.voters()
+            .flatten()
+            .filter(is_tight)
+            .map(PeerFreeSpace::peer)
     }
 
     /// For a leader: the members' servers that cannot store everything that they should.
@@ -340,7 +346,7 @@ impl Claim {
         let others = places.filter_map(|(place, _)| Some(&self.rooms.table()[(*place)?]));
         others
             .filter(|it| it.slack(self.kind) < -MARGIN)
-            .map(PeerRoom::peer)
+            .map(PeerFreeSpace::peer)
     }
 
     /// For a follower: whether it must stop at this server's limit. It must if not everything that
@@ -363,13 +369,14 @@ impl Claim {
             return false;
         }
         let can_stand_in = -slack <= self.rooms.reserve[self.kind].load(Relaxed);
-        let has_more = |other: &PeerRoom| {
+        let has_more = |other: &PeerFreeSpace| {
             other.slack(self.kind) > slack + MARGIN
                 && !(can_stand_in && other.is_down.load(Relaxed))
         };
         let can_repair =
             can_stand_in || self.kind == FILES && self.rooms.does_disk_suffice.load(Relaxed);
-        let counts = |other: &PeerRoom| has_more(other) && !(can_repair && is_lost(other.peer()));
+        let counts =
+            |other: &PeerFreeSpace| has_more(other) && !(can_repair && is_lost(other.peer()));
         let others = wanted.iter().filter(|it| **it != me);
         let roomier = others.filter(|it| self.rooms.of(**it).is_none_or(has_more));
         let will_be_needed = wanted.contains(&me) && roomier.count() < majority(wanted.len());

@@ -18,7 +18,7 @@ pub(crate) struct Failure {
 
 const NO_RESPONDERS: u16 = 503;
 /// Transient errors, which a cluster returns when it lacks a leader or a server, or is overloaded.
-const PASSING: [ApiError; 7] = [
+const TRANSIENT_ERRORS: [ApiError; 7] = [
     errors::CLUSTER_NOT_AVAILABLE,
     errors::STREAM_GENERAL,
     errors::STREAM_IS_OFFLINE,
@@ -28,7 +28,7 @@ const PASSING: [ApiError; 7] = [
     errors::NOT_ENABLED,
 ];
 /// Prefixes of transient errors whose code is also used for permanent ones.
-const PASSING_TEXTS: [&str; 5] = [
+const TRANSIENT_ERROR_PREFIXES: [&str; 5] = [
     "no suitable peers for placement, peer offline",
     "restore failed: another session",
     "restore failed: the session",
@@ -37,14 +37,14 @@ const PASSING_TEXTS: [&str; 5] = [
 ];
 
 impl Failure {
-    pub(crate) fn passing(text: impl fmt::Display) -> Failure {
+    pub(crate) fn transient(text: impl fmt::Display) -> Failure {
         Failure {
             is_passing: true,
-            ..Failure::lasting(text)
+            ..Failure::permanent(text)
         }
     }
 
-    pub(crate) fn lasting(text: impl fmt::Display) -> Failure {
+    pub(crate) fn permanent(text: impl fmt::Display) -> Failure {
         Failure {
             is_passing: false,
             is_obstacle: false,
@@ -56,14 +56,14 @@ impl Failure {
     pub(crate) fn obstacle(text: impl fmt::Display) -> Failure {
         Failure {
             is_obstacle: true,
-            ..Failure::lasting(text)
+            ..Failure::permanent(text)
         }
     }
 
     pub(crate) fn no_responders(subject: &str) -> Failure {
         Failure {
             code: NO_RESPONDERS,
-            ..Failure::passing(format!("no responders for {subject}"))
+            ..Failure::transient(format!("no responders for {subject}"))
         }
     }
 
@@ -75,8 +75,10 @@ impl Failure {
         let code = error.err_code;
         let text = &error.description;
         Failure {
-            is_passing: PASSING.iter().any(|it| it.err_code == code)
-                || PASSING_TEXTS.iter().any(|it| text.starts_with(it)),
+            is_passing: TRANSIENT_ERRORS.iter().any(|it| it.err_code == code)
+                || TRANSIENT_ERROR_PREFIXES
+                    .iter()
+                    .any(|it| text.starts_with(it)),
             is_obstacle: false,
             code,
             text: format!("{text} ({code})"),
@@ -88,7 +90,7 @@ impl Failure {
     }
 
     /// A disk is full, or a limit of the server or the account is reached.
-    pub(crate) fn is_lack_of_room(&self) -> bool {
+    pub(crate) fn is_out_of_space(&self) -> bool {
         self.is(&errors::STORAGE_RESOURCES_EXCEEDED) || self.is(&errors::MEMORY_RESOURCES_EXCEEDED)
     }
 

@@ -52,7 +52,7 @@ pub fn run(words: &[String], show: fn(&str)) -> u8 {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return report.fail(&failure::Failure::lasting(error)),
+        Err(error) => return report.fail(&failure::Failure::permanent(error)),
     };
     let code = tokio::task::LocalSet::new().block_on(&runtime, steps::run(arguments, report));
     // Do not wait for a DNS lookup that may still be running.

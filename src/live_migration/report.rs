@@ -104,7 +104,7 @@ impl Report {
     }
 
     /// Emits an event about one stream.
-    pub(crate) fn tell_of(&self, event: &str, stream: &str, text: impl AsRef<str>) {
+    pub(crate) fn emit_for_stream(&self, event: &str, stream: &str, text: impl AsRef<str>) {
         let text = format!("{stream}: {}", text.as_ref());
         self.tell(event, text, json!({ "stream": stream }));
     }

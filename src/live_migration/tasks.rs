@@ -10,17 +10,17 @@ use tokio::time::{Instant, sleep};
 use trunkline_base::cold::SortCold;
 
 /// How long a failing step is retried. A nats-server election takes up to 10 s.
-const PATIENCE: Duration = Duration::from_secs(45);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Failures that clear up within this time cause no warning.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Retries a step with exponential backoff until it succeeds, fails permanently, or times out.
 pub(crate) async fn persist<T>(step: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    persist_for(PATIENCE, step).await
+    retry_for(RETRY_TIMEOUT, step).await
 }
 
 /// Like `persist`, but gives up after `patience`.
-pub(crate) async fn persist_for<T>(
+pub(crate) async fn retry_for<T>(
     patience: Duration,
     mut step: impl AsyncFnMut() -> Result<T>,
 ) -> Result<T> {
@@ -39,7 +39,7 @@ pub(crate) async fn persist_for<T>(
 }
 
 /// Like [`persist`], but warns the waiting user of failures. `state` prefixes the warnings.
-pub(crate) async fn persist_aloud<T>(
+pub(crate) async fn retry_with_warning<T>(
     report: &Report,
     state: &str,
     mut step: impl AsyncFnMut() -> Result<T>,
@@ -55,7 +55,7 @@ pub(crate) async fn persist_aloud<T>(
 
 /// Runs up to `width` steps concurrently, and returns their results in order. All steps run to
 /// completion even if one fails, because a cancelled step could leave a request in flight.
-pub(crate) async fn side_by_side<T>(
+pub(crate) async fn run_concurrently<T>(
     width: usize,
     steps: impl Iterator<Item = impl Future<Output = T>>,
 ) -> Vec<T> {
@@ -72,11 +72,11 @@ pub(crate) async fn side_by_side<T>(
 /// 10,000 are queued.
 pub(crate) const WIDTH: usize = 64;
 
-/// Like [`side_by_side`], but returns the first error.
+/// Like [`run_concurrently`], but returns the first error.
 pub(crate) async fn all<T>(
     steps: impl Iterator<Item = impl Future<Output = Result<T>>>,
 ) -> Result<Vec<T>> {
-    side_by_side(WIDTH, steps).await.into_iter().collect()
+    run_concurrently(WIDTH, steps).await.into_iter().collect()
 }
 
 /// Races two futures. Returns the first result and drops the other future.

@@ -80,7 +80,7 @@ pub mod testing;
 
 pub use entry_parts::EntryParts;
 pub use files::cache::LogCache;
-pub use files::checkpointing::{Checkpointer, Memo, MemoPlace, MemoSource, SMALL_LOG_BYTES};
+pub use files::checkpointing::{Checkpointer, Memo, MemoCursor, MemoSource, SMALL_LOG_BYTES};
 pub use files::end::ends_at_mark;
 pub use files::indexing::Pinned;
 pub use files::space::DiskSpace;
@@ -90,7 +90,7 @@ pub use files::views::{InView, LogViews, ViewId};
 pub use files::writer::EARLY_BATCH_SEQUENCES_MAX;
 pub use format::changes::Change;
 pub use format::checkpoint::{Checkpoint, Fit, SavedState};
-pub use format::checksum::{Crc32c, lend_crc32c};
+pub use format::checksum::{Crc32c, install_crc32c};
 pub use format::file_op::{
     FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, WRITTEN_EARLY, Work,
 };
@@ -107,7 +107,7 @@ pub use messages::content::Shortage;
 pub use messages::filter::Filter;
 pub use messages::listing::Listing;
 pub use messages::removing::{Dropped, Leading};
-pub use messages::search::{Count, Verdicts};
+pub use messages::search::{Count, MatchCache};
 pub use messages::subjects::{SubjectId, SubjectState};
 pub use recovery::opening::{Opened, Opening, Step};
 pub use recovery::salvage::Salvage;

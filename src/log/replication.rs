@@ -54,7 +54,7 @@ pub struct Replication {
     stored: Applied,
     /// Counts recorded changes and reads. The log's own housekeeping does not advance it.
     position: u64,
-    pub(crate) lead: Option<Box<Lead>>,
+    pub(crate) lead: Option<Box<LeaderState>>,
     /// The file operations of a batch whose last entry is not yet committed.
     held: Vec<FileOp>,
     /// When the last complete scrub pass started, in Unix seconds. 0 if there was none.
@@ -67,7 +67,7 @@ pub struct Replication {
 
 /// A leader's uncommitted changes.
 #[derive(Debug)]
-pub(crate) struct Lead {
+pub(crate) struct LeaderState {
     open: EntryParts,
     has_erased: bool,
     closed: VecDeque<Boundary>,
@@ -94,7 +94,7 @@ pub(crate) struct Boundary {
     needs_commit: bool,
 }
 
-impl Lead {
+impl LeaderState {
     /// The last boundary that is committed or released.
     #[inline]
     fn answered(&self) -> &Boundary {
@@ -227,7 +227,7 @@ impl Replication {
     }
 
     /// The end position and index of each closed entry that is neither committed nor released.
-    pub fn unanswered_entries(&self) -> Vec<(Position, u64)> {
+    pub fn unacknowledged_entries(&self) -> Vec<(Position, u64)> {
         let closed = self
             .lead
             .iter()
@@ -393,7 +393,7 @@ impl Replicator<'_> {
             bytes: 0,
             needs_commit: false,
         };
-        own.lead = Some(Box::new(Lead {
+        own.lead = Some(Box::new(LeaderState {
             open: EntryParts::default(),
             has_erased: false,
             closed: VecDeque::new(),

@@ -64,9 +64,9 @@ impl Report {
     /// Records that `bytes` damaged bytes of `file` have been repaired.
     pub(crate) fn remove_damaged(&mut self, file: FileNumber, mut bytes: u64) {
         self.damaged.retain_mut(|(own, sum)| {
-            let mended = if *own == file { bytes.min(*sum) } else { 0 };
-            bytes -= mended;
-            *sum -= mended;
+            let error_corrected = if *own == file { bytes.min(*sum) } else { 0 };
+            bytes -= error_corrected;
+            *sum -= error_corrected;
             *sum > 0
         });
     }

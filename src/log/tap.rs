@@ -69,7 +69,7 @@ pub enum TapRequest {
 
 /// Why a request yielded no chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TapRefusal {
+pub enum TapError {
     /// The request must wait for the disk or the other replicas.
     Wait,
     /// The stream is not being served on this shard.

@@ -205,7 +205,8 @@ impl Transfer {
             staging::settle(directory)?;
         }
         if root.is_dir() && directory::is_store(&root) != self.is_export {
-            let is_done = !self.is_export || directory::is_of_nats_server(&root).unwrap_or(false);
+            let is_done =
+                !self.is_export || directory::is_nats_server_store(&root).unwrap_or(false);
             if is_done {
                 say(&format!("{shown} is a store of {brand} already"));
                 if !self.is_export && is_streaming_store(directory) {

@@ -5,7 +5,7 @@ use super::{EachMessage, Entry, Failure, Findings, Reader, Writer, failure, rand
 use std::path::{Path, PathBuf};
 use trunkline_disk::directory::{StoreDirectory, find_files};
 use trunkline_disk::offline::check::{Checked, Files, check_log};
-use trunkline_disk::offline::copying::{list_whole, read_messages};
+use trunkline_disk::offline::copying::{list_all_or_fail, read_messages};
 use trunkline_disk::offline::writer::StreamWriter;
 use trunkline_disk::replay::Replay;
 use trunkline_jetstream::portable::PortableStream;
@@ -45,7 +45,7 @@ impl OwnStore {
 
     /// Lists the streams, and the paths that are not streams.
     pub(super) fn list(&self) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
-        let listed = list_whole(&self.directory)?;
+        let listed = list_all_or_fail(&self.directory)?;
         let entries = listed.streams.into_iter().map(|found| Entry {
             path: self.directory.of(&found.directory),
             account: found.directory.account,

@@ -20,7 +20,7 @@ use trunkline_jetstream::host::Purging;
 use trunkline_routing::links::{Family, LinkKind};
 use trunkline_shards::session::session_move::{Immovable, Mover};
 use trunkline_shards::shard::command::{Command, Outcome};
-use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges, WantedSubscriptions};
+use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord, SubscriptionFilter};
 
 /// A monitoring page that is also available in the system account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl MonitorContext {
     ///
     /// # Errors
     /// nats-server's message, if there is no such account.
-    pub async fn account_in_full(&self, name: &str) -> Result<Vec<u8>, String> {
+    pub async fn account_details(&self, name: &str) -> Result<Vec<u8>, String> {
         let detail = accounts::detail(self, name).await.map_err(text_of)?;
         Ok(serde_json::to_vec(&detail).unwrap_or_default())
     }
@@ -162,7 +162,7 @@ impl MonitorContext {
     ///
     /// # Errors
     /// If a shard does not respond.
-    pub async fn subscribers(&self, wanted: WantedSubscriptions) -> Result<usize, String> {
+    pub async fn subscribers(&self, wanted: SubscriptionFilter) -> Result<usize, String> {
         let wanted = Arc::new(wanted);
         let scan = self.surveyor.scan().await.map_err(text_of)?;
         let mut count = 0;
@@ -170,10 +170,10 @@ impl MonitorContext {
             let found = scan.subscriptions(shard, &wanted, 0, 0).await;
             count += found.map_err(text_of)?.1;
         }
-        let leafs = WantedEdges {
+        let leafs = EdgeFilter {
             account: wanted.account,
             detail: EdgeDetail::Listed,
-            ..WantedEdges::all(Family::Leafs)
+            ..EdgeFilter::all(Family::Leafs)
         };
         let leafs = scan.edges(leafs).await.map_err(text_of)?;
         let spokes = leafs

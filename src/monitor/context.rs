@@ -20,7 +20,7 @@ use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_os::machine::usage;
 use trunkline_routing::links::Family;
 use trunkline_shards::session::route::RouteRecord;
-use trunkline_shards::shard::survey::WantedEdges;
+use trunkline_shards::shard::survey::EdgeFilter;
 
 /// Everything that a page needs to query the server. A page that is being rendered during a reload
 /// keeps the state that it started with.
@@ -64,7 +64,7 @@ impl Drop for Watcher {
 }
 
 /// The minimum interval over which CPU usage is measured.
-const LOAD_OVER: Duration = Duration::from_secs(1);
+const CPU_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl MonitorContext {
     pub(super) fn new(newest: watch::Receiver<Arc<ServerState>>, site: &Site) -> MonitorContext {
@@ -149,7 +149,7 @@ impl MonitorContext {
             return Ok(Vec::new());
         }
         let scan = self.surveyor.scan().await?;
-        let edges = scan.edges(WantedEdges::all(Family::Leafs)).await?;
+        let edges = scan.edges(EdgeFilter::all(Family::Leafs)).await?;
         Ok(edges.into_iter().map(|edge| edge.link).collect())
     }
 
@@ -158,7 +158,7 @@ impl MonitorContext {
         if self.server_state.options.gateway.is_none() {
             return Ok(Vec::new());
         }
-        let wanted = WantedEdges::all(Family::Gateways);
+        let wanted = EdgeFilter::all(Family::Gateways);
         let edges = self.surveyor.edges(wanted, |_| Ok(())).await?;
         Ok(edges.into_iter().map(|edge| edge.link).collect())
     }
@@ -205,7 +205,7 @@ impl MonitorContext {
         let now = self.server_state.clock.now();
         let last = self.load.get();
         let span = now.since(last.at);
-        if span >= LOAD_OVER {
+        if span >= CPU_SAMPLE_INTERVAL {
             let processor_time = usage::processor_time();
             let used = processor_time.saturating_sub(last.processor_time);
             let percent = used.as_secs_f64() / span.as_secs_f64() * 100.0;

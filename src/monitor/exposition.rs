@@ -4,7 +4,7 @@
 //! Without `Accept` and `Accept-Encoding`, the response is uncompressed OpenMetrics. Invalid
 //! headers are ignored.
 
-use super::reply::{Pieces, Reply};
+use super::reply::{ChunkedBody, Reply};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use hyper::HeaderMap;
@@ -20,11 +20,11 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
     if reply.content_type != OPEN_METRICS {
         return reply;
     }
-    let is_older = wants_older_text(headers);
-    let is_gzip = takes_gzip(headers);
+    let is_older = prefers_prometheus_text(headers);
+    let is_gzip = accepts_gzip(headers);
     let convert = move |text: Vec<u8>| {
         if is_older {
-            older_text(&String::from_utf8_lossy(&text)).into_bytes()
+            to_prometheus_text(&String::from_utf8_lossy(&text)).into_bytes()
         } else {
             text
         }
@@ -33,13 +33,13 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
         reply.content_type = PROMETHEUS_TEXT;
     }
 
-    if let Some(Pieces { held_bytes, rest }) = reply.pieces.take() {
+    if let Some(ChunkedBody { held_bytes, rest }) = reply.pieces.take() {
         let rest: Box<dyn Iterator<Item = _> + Send> = if is_gzip {
             Box::new(compressed(rest.map(convert)))
         } else {
             Box::new(rest.map(convert))
         };
-        reply.pieces = Some(Pieces { held_bytes, rest });
+        reply.pieces = Some(ChunkedBody { held_bytes, rest });
         reply.is_gzip = is_gzip;
         return reply;
     }
@@ -65,7 +65,7 @@ fn compressed(mut pieces: impl Iterator<Item = Vec<u8>>) -> impl Iterator<Item =
     })
 }
 
-fn wants_older_text(headers: &HeaderMap) -> bool {
+fn prefers_prometheus_text(headers: &HeaderMap) -> bool {
     let quality = |names: &[&str]| quality(headers, ACCEPT, names);
     let open_metrics = quality(&["application/openmetrics-text"]);
     // Browsers display the older format, but only offer to download OpenMetrics.
@@ -74,7 +74,7 @@ fn wants_older_text(headers: &HeaderMap) -> bool {
     text.unwrap_or(any) > open_metrics.unwrap_or(any)
 }
 
-fn takes_gzip(headers: &HeaderMap) -> bool {
+fn accepts_gzip(headers: &HeaderMap) -> bool {
     quality(headers, ACCEPT_ENCODING, &["gzip"]).is_some_and(|quality| quality > 0.0)
 }
 
@@ -97,7 +97,7 @@ fn quality(headers: &HeaderMap, header: HeaderName, names: &[&str]) -> Option<f6
 
 /// Converts OpenMetrics to Prometheus' text format 0.0.4, in which a counter family's name includes
 /// `_total` and there is no end marker.
-fn older_text(open_metrics: &str) -> String {
+fn to_prometheus_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut lines = open_metrics.lines().peekable();
     while let Some(line) = lines.next() {
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn scrapers_choose_the_text_format() {
-        assert!(!wants_older_text(&HeaderMap::new()));
+        assert!(!prefers_prometheus_text(&HeaderMap::new()));
         for (accept, is_older) in [
             ("*/*", false),
             ("", false),
@@ -166,14 +166,14 @@ mod tests {
             ),
             ("application/json", false),
         ] {
-            let is = wants_older_text(&asking(ACCEPT, accept));
+            let is = prefers_prometheus_text(&asking(ACCEPT, accept));
             assert_eq!(is, is_older, "{accept}");
         }
     }
 
     #[test]
     fn metrics_are_compressed_on_request_only() {
-        assert!(!takes_gzip(&HeaderMap::new()));
+        assert!(!accepts_gzip(&HeaderMap::new()));
         for (accept, is_taken) in [
             ("gzip", true),
             ("deflate, GZIP;q=0.1", true),
@@ -181,7 +181,7 @@ mod tests {
             ("identity", false),
             ("br", false),
         ] {
-            let is = takes_gzip(&asking(ACCEPT_ENCODING, accept));
+            let is = accepts_gzip(&asking(ACCEPT_ENCODING, accept));
             assert_eq!(is, is_taken, "{accept}");
         }
     }
@@ -193,7 +193,7 @@ mod tests {
                             # TYPE c counter\nc_total 3\n\
                             # HELP h Times.\n# TYPE h histogram\nh_sum 1.0\nh_count 1\nh_bucket{le=\"+Inf\"} 1\n# EOF\n";
         assert_eq!(
-            older_text(open_metrics),
+            to_prometheus_text(open_metrics),
             "# HELP a_total About a a.\n# TYPE a_total counter\na_total{b=\"a\"} 1\n\
              # HELP g Now.\n# TYPE g gauge\ng 2.5\n\
              # TYPE c_total counter\nc_total 3\n\

@@ -31,7 +31,7 @@ pub struct Failure {
     pub(crate) code: StatusCode,
     /// The response's `status` field, unless details were requested.
     pub(crate) status: &'static str,
-    pub fault: Fault,
+    pub fault: HealthError,
 }
 
 impl Failure {
@@ -39,10 +39,10 @@ impl Failure {
         Failure {
             code,
             status: "error",
-            fault: Fault {
+            fault: HealthError {
                 kind,
                 error,
-                ..Fault::default()
+                ..HealthError::default()
             },
         }
     }
@@ -55,7 +55,7 @@ impl Failure {
         names: &[&str],
     ) -> Failure {
         let name = |place: usize| names.get(place).copied().unwrap_or_default().to_owned();
-        let fault = Fault {
+        let fault = HealthError {
             kind,
             account: name(0),
             stream: name(1),
@@ -72,7 +72,7 @@ impl Failure {
 }
 
 #[derive(Debug, Default, Serialize)]
-pub struct Fault {
+pub struct HealthError {
     #[serde(rename = "type")]
     kind: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]

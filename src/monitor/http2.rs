@@ -20,14 +20,14 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
-use trunkline_net::tasks::OnThisThread;
+use trunkline_net::tasks::LocalExecutor;
 
 const REQUESTS_MAX: u32 = 8;
 /// Maximum bytes that hyper buffers per response, in addition to the page itself.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Serves requests until the client closes the connection or a limit is hit.
-pub(super) async fn talk(
+pub(super) async fn serve_requests(
     stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
     site: Rc<Site>,
     permit: &Rc<ConnectionPermit>,
@@ -38,19 +38,19 @@ pub(super) async fn talk(
     let answer = service_fn(move |request| {
         let site = Rc::clone(&site);
         let activity = asked.clone();
-        let asking = permit.asks();
+        let asking = permit.begin_request();
         async move {
             let making = activity.making();
             let mut response = site.answer(&request).await;
             if request.method() == Method::HEAD {
                 response.body_mut().leave_out();
             }
-            response.body_mut().asked_by(asking);
+            response.body_mut().set_request_guard(asking);
             drop(making);
-            Ok::<_, Infallible>(response.map(|body| Watched { body, activity }))
+            Ok::<_, Infallible>(response.map(|body| TrackedBody { body, activity }))
         }
     });
-    let connection = http2::Builder::new(OnThisThread)
+    let connection = http2::Builder::new(LocalExecutor)
         .timer(TokioTimer::new())
         .max_concurrent_streams(REQUESTS_MAX)
         .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).unwrap_or(u32::MAX))
@@ -60,7 +60,7 @@ pub(super) async fn talk(
     loop {
         let before = activity.moves();
         let is_over = timeout(STUCK_MAX, &mut connection).await.is_ok();
-        if is_over || activity.rests_since(before) {
+        if is_over || activity.is_idle_since(before) {
             return;
         }
     }
@@ -84,20 +84,20 @@ impl Activity {
         self.moves.get()
     }
 
-    fn rests_since(&self, before: u64) -> bool {
+    fn is_idle_since(&self, before: u64) -> bool {
         self.making.get() == 0 && self.moves.get() == before
     }
 
-    fn making(&self) -> Making {
+    fn making(&self) -> RenderGuard {
         self.making.set(self.making.get() + 1);
-        Making(self.clone())
+        RenderGuard(self.clone())
     }
 }
 
 /// A guard that marks a page as being rendered.
-struct Making(Activity);
+struct RenderGuard(Activity);
 
-impl Drop for Making {
+impl Drop for RenderGuard {
     fn drop(&mut self) {
         self.0.making.set(self.0.making.get() - 1);
         self.0.moved();
@@ -105,12 +105,12 @@ impl Drop for Making {
 }
 
 /// A response body that records activity whenever it yields a frame.
-struct Watched {
+struct TrackedBody {
     body: Sending,
     activity: Activity,
 }
 
-impl Body for Watched {
+impl Body for TrackedBody {
     type Data = Bytes;
     type Error = Infallible;
 

@@ -86,7 +86,7 @@ pub use answers::text_of;
 pub use context::MonitorContext;
 pub use pages::accounts::AccountStat;
 pub use relay::{PageRequests, RelayedPages};
-pub use server_state::{CertificateEnds, ServerState};
+pub use server_state::{CertificateExpiries, ServerState};
 
 /// The monitoring port, bound but not yet served.
 #[derive(Debug)]
@@ -242,7 +242,7 @@ impl Running {
         options: Arc<Options>,
         info: ServerInfo,
         accounts: Arc<Accounts>,
-        (tls, certificate_ends): (Option<Arc<Acceptor>>, CertificateEnds),
+        (tls, certificate_ends): (Option<Arc<Acceptor>>, CertificateExpiries),
     ) -> Result<(), String> {
         let shown = tls.as_deref().map(https);
         self.server_state.send_modify(|server_state| {
@@ -270,7 +270,7 @@ impl Running {
     }
 
     /// Updates the accounts after they have changed in operator mode.
-    pub fn tell_accounts(&self, accounts: Arc<Accounts>, info: ServerInfo) {
+    pub fn update_accounts(&self, accounts: Arc<Accounts>, info: ServerInfo) {
         self.server_state.send_modify(|server_state| {
             let server_state = Arc::make_mut(server_state);
             server_state.info = info;
@@ -280,7 +280,7 @@ impl Running {
     }
 
     /// Records the outcome of a reload.
-    pub fn tell_reload(&self, is_refused: bool) {
+    pub fn record_reload(&self, is_refused: bool) {
         self.server_state.send_modify(|server_state| {
             let server_state = Arc::make_mut(server_state);
             server_state.reload_refused_at = is_refused.then(|| server_state.clock.now());
@@ -288,13 +288,13 @@ impl Running {
     }
 
     /// Updates the status of the cluster's mesh.
-    pub fn tell_mesh(&self, mesh: MeshStatus) {
+    pub fn update_mesh_status(&self, mesh: MeshStatus) {
         self.server_state
             .send_modify(|server_state| Arc::make_mut(server_state).mesh = mesh);
     }
 
     /// Records why the shards are no longer pinned, or with `None` that they are pinned again.
-    pub fn tell_unpinned(&self, unpinned: Option<String>) {
+    pub fn set_unpinned_reason(&self, unpinned: Option<String>) {
         self.server_state.send_modify(|server_state| {
             *server_state = Arc::new(ServerState {
                 unpinned,

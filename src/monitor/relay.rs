@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 /// Maximum number of pages rendered concurrently. Further requests wait on their connections.
-const MAKING_MAX: usize = 64;
+const CONCURRENT_PAGES_MAX: usize = 64;
 
 type PageRequest = (Uri, Visitor, oneshot::Sender<Reply>);
 
@@ -68,7 +68,7 @@ impl PageRequests {
     /// Serves requests until the other end is dropped.
     pub(super) async fn serve(mut self, context: Rc<MonitorContext>) {
         let routes: Rc<[Route]> = self.routes.into();
-        let places = Arc::new(Semaphore::new(MAKING_MAX));
+        let places = Arc::new(Semaphore::new(CONCURRENT_PAGES_MAX));
         while let Ok(place) = Arc::clone(&places).acquire_owned().await
             && let Some((uri, visitor, mut asker)) = self.requests.recv().await
         {
@@ -101,7 +101,7 @@ async fn page(
     let base = context.base_path.as_str();
     let is_root = uri.path().trim_end_matches('/') == base || uri.path() == "/";
     if let Some((first, _)) = routes.first().filter(|_| is_root) {
-        return Ok(Reply::elsewhere(&context.link(first)));
+        return Ok(Reply::redirect(&context.link(first)));
     }
     match resolve(uri.path(), base, |path| pages::find(routes, path)) {
         PathMatch::Page(path) => {

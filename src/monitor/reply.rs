@@ -38,7 +38,7 @@ pub(super) const NOT_LEADER: &str = "filtered response: not leader";
 /// The content security policy. Our pages load nothing from other sites, and it also blocks
 /// anything injected through a client's name. Any WebSocket is allowed, because the operator can
 /// change the address of the console's login.
-const OWN_ONLY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+const OWN_ORIGIN_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
                         connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// A response that is ready to be sent.
@@ -50,25 +50,25 @@ pub struct Reply {
     pub(super) is_gzip: bool,
     /// The rest of the body, for a streaming response.
     pub more: Option<Receiver<Bytes>>,
-    pub(super) pieces: Option<Pieces>,
+    pub(super) pieces: Option<ChunkedBody>,
     /// The target of a redirect.
     pub(super) location: Option<String>,
 }
 
 /// A large body that is generated chunk by chunk while it is sent.
-pub(super) struct Pieces {
+pub(super) struct ChunkedBody {
     /// The memory held by the data from which the body is generated.
     pub(super) held_bytes: usize,
     pub(super) rest: Box<dyn Iterator<Item = Vec<u8>> + Send>,
 }
 
-impl std::fmt::Debug for Pieces {
+impl std::fmt::Debug for ChunkedBody {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "pieces from {} bytes", self.held_bytes)
     }
 }
 
-impl Pieces {
+impl ChunkedBody {
     /// Spawns a task that generates the chunks as fast as the client consumes them.
     fn start(self) -> Receiver<Bytes> {
         let (sender, receiver) = channel(1);
@@ -108,14 +108,14 @@ impl Reply {
         }
     }
 
-    pub(super) fn in_pieces(content_type: &'static str, pieces: Pieces) -> Reply {
+    pub(super) fn chunked(content_type: &'static str, pieces: ChunkedBody) -> Reply {
         Reply {
             pieces: Some(pieces),
             ..Reply::page(content_type, "")
         }
     }
 
-    pub(super) fn elsewhere(path: &str) -> Reply {
+    pub(super) fn redirect(path: &str) -> Reply {
         Reply {
             status: StatusCode::TEMPORARY_REDIRECT,
             location: Some(path.to_owned()),
@@ -146,10 +146,10 @@ impl From<Refusal> for Reply {
 
 /// Tracks the number and the size of the responses in flight.
 #[derive(Clone, Debug, Default)]
-pub struct Outgoing(Rc<Owed>);
+pub struct ResponsesInFlight(Rc<InFlight>);
 
 #[derive(Debug, Default)]
-struct Owed {
+struct InFlight {
     bytes: Cell<usize>,
     /// Overrides [`BYTES_MAX`] on a server with little memory.
     bytes_max: Cell<Option<usize>>,
@@ -157,8 +157,8 @@ struct Owed {
     slow_pages: Cell<usize>,
 }
 
-impl Outgoing {
-    pub(super) fn keep_within(&self, bytes: u64) {
+impl ResponsesInFlight {
+    pub(super) fn set_bytes_max(&self, bytes: u64) {
         let bytes = usize::try_from(bytes).ok();
         self.0.bytes_max.set(bytes.filter(|it| *it < BYTES_MAX));
     }
@@ -180,11 +180,11 @@ impl Outgoing {
 
     fn response(&self, reply: Reply) -> Response<Sending> {
         self.0.add(reply.bytes());
-        let counted = Counted {
+        let counted = ResponseGuard {
             bytes: reply.bytes(),
             outgoing: self.clone(),
         };
-        let more = reply.pieces.map(Pieces::start).or(reply.more);
+        let more = reply.pieces.map(ChunkedBody::start).or(reply.more);
         let mut response = Response::new(Sending::new(reply.body.into(), more, counted));
         *response.status_mut() = reply.status;
         let headers = response.headers_mut();
@@ -201,7 +201,10 @@ impl Outgoing {
             headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         }
         if reply.content_type == HTML {
-            headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(OWN_ONLY));
+            headers.insert(
+                CONTENT_SECURITY_POLICY,
+                HeaderValue::from_static(OWN_ORIGIN_POLICY),
+            );
             headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
         }
         if reply.is_gzip {
@@ -216,7 +219,7 @@ impl Outgoing {
     }
 }
 
-impl Owed {
+impl InFlight {
     fn add(&self, size: usize) {
         self.bytes.set(self.bytes.get() + size);
         if size > QUICK_BYTES_MAX {
@@ -224,7 +227,7 @@ impl Owed {
         }
     }
 
-    /// Undoes [`Owed::add`].
+    /// Undoes [`InFlight::add`].
     fn remove(&self, size: usize) {
         self.bytes.set(self.bytes.get().saturating_sub(size));
         if size > QUICK_BYTES_MAX {
@@ -235,16 +238,16 @@ impl Owed {
 }
 
 /// The body of a response.
-pub(crate) type Sending = HttpBody<Counted>;
+pub(crate) type Sending = HttpBody<ResponseGuard>;
 
-/// A guard that counts a response in [`Outgoing`] until it is dropped.
+/// A guard that counts a response in [`ResponsesInFlight`] until it is dropped.
 #[derive(Debug)]
-pub struct Counted {
+pub struct ResponseGuard {
     bytes: usize,
-    outgoing: Outgoing,
+    outgoing: ResponsesInFlight,
 }
 
-impl Drop for Counted {
+impl Drop for ResponseGuard {
     fn drop(&mut self) {
         self.outgoing.0.remove(self.bytes);
     }
@@ -261,7 +264,7 @@ mod tests {
     #[test]
     fn pages_are_refused_at_the_limit() {
         const LARGE: usize = SMALL_BYTES_MAX + 1;
-        let outgoing = Outgoing::default();
+        let outgoing = ResponsesInFlight::default();
         let first = outgoing.send(page(BYTES_MAX - LARGE));
         let second = outgoing.send(page(LARGE));
         assert_eq!(
@@ -279,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_page_larger_than_the_limit_goes_alone() {
-        let outgoing = Outgoing::default();
+        let outgoing = ResponsesInFlight::default();
         let large = outgoing.send(page(BYTES_MAX + 1));
         assert_eq!(large.status(), StatusCode::OK);
         let another = outgoing.send(page(SMALL_BYTES_MAX + 1));
@@ -290,7 +293,7 @@ mod tests {
 
     #[test]
     fn slow_pages_leave_connections_for_quick_ones() {
-        let outgoing = Outgoing::default();
+        let outgoing = ResponsesInFlight::default();
         let slow = || outgoing.send(page(QUICK_BYTES_MAX + 1));
         let mut sent: Vec<_> = (0..SLOW_PAGES_MAX).map(|_| slow()).collect();
         assert!(sent.iter().all(|page| page.status() == StatusCode::OK));

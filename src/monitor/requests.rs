@@ -18,7 +18,7 @@ impl Site {
             // `OPTIONS *` is a liveness probe. Go's server responds in the same way.
             return self.outgoing.send(Reply::page(TEXT, ""));
         }
-        let path_match = if names_its_host(request) {
+        let path_match = if has_single_host(request) {
             resolve(uri.path(), &self.base_path, |path| {
                 pages::find(&self.routes, path)
             })
@@ -32,8 +32,8 @@ impl Site {
                 negotiate(page.unwrap_or_else(Reply::from), request.headers())
             }
             PathMatch::Redirect(path) => match uri.query() {
-                Some(query) => Reply::elsewhere(&format!("{path}?{query}")),
-                None => Reply::elsewhere(&path),
+                Some(query) => Reply::redirect(&format!("{path}?{query}")),
+                None => Reply::redirect(&path),
             },
             PathMatch::NotFound => Refusal::NotFound("404 page not found\n").into(),
             PathMatch::Invalid => Refusal::Bad("400 Bad Request".to_owned()).into(),
@@ -51,6 +51,6 @@ impl Site {
 
 /// Whether an HTTP/1.1 request has exactly one `Host` header, as required. With two, different
 /// parsers could interpret the request differently.
-fn names_its_host<T>(request: &Request<T>) -> bool {
+fn has_single_host<T>(request: &Request<T>) -> bool {
     request.version() != Version::HTTP_11 || request.headers().get_all(HOST).iter().count() == 1
 }

@@ -39,13 +39,13 @@ use trunkline_net::connection_permits::{
 };
 use trunkline_net::tasks;
 use trunkline_os::logger::Logger;
-use trunkline_protocols::wire::handshake::{PLAIN_REFUSAL, PLAIN_REQUESTS};
+use trunkline_protocols::wire::handshake::{PLAIN_HTTP_REJECTION, PLAIN_REQUESTS};
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
 
 const CONNECTIONS_MAX: usize = 256;
 /// The timeout for a request's headers, including the wait for the next request on a connection.
 /// nats-server allows 5 s, and waits indefinitely for the next request.
-const HEAD_WITHIN: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before accepting again when the process is out of descriptors.
 const BACK_OFF: Duration = Duration::from_millis(250);
 /// The content type of a TLS handshake record, which is the first byte of a TLS connection.
@@ -139,7 +139,11 @@ async fn serve(
                 let tls = tls.map(TlsAcceptor::from);
                 tokio::task::spawn_local(async move {
                     let dismissed = permit.dismissed();
-                    or(welcome(stream, tls, site, &permit), dismissed).await;
+                    or(
+                        serve_connection_stream(stream, tls, site, &permit),
+                        dismissed,
+                    )
+                    .await;
                 });
             }
             Err(_) => {
@@ -152,7 +156,7 @@ async fn serve(
 
 /// Serves a connection: sets the write timeout, performs the TLS handshake if configured, then
 /// handles requests. Errors affect only this client.
-async fn welcome(
+async fn serve_connection_stream(
     stream: TcpStream,
     tls: Option<TlsAcceptor>,
     site: Rc<Site>,
@@ -161,24 +165,24 @@ async fn welcome(
     let _ = stream.set_nodelay(true);
     if tls.is_some()
         && !matches!(
-            timeout(HEAD_WITHIN, begins_tls(&stream)).await,
+            timeout(HEADER_TIMEOUT, begins_tls(&stream)).await,
             Ok(Ok(true))
         )
     {
-        let _ = timeout(HEAD_WITHIN, refuse_plain(stream)).await;
+        let _ = timeout(HEADER_TIMEOUT, reject_plain_http(stream)).await;
         return;
     }
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(STUCK_MAX));
     let stream = Box::pin(stream);
     match tls {
-        None => talk(stream, site, permit).await,
+        None => serve_requests(stream, site, permit).await,
         Some(tls) => {
-            if let Ok(Ok(stream)) = timeout(HEAD_WITHIN, tls.accept(stream)).await {
+            if let Ok(Ok(stream)) = timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
                 if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
-                    http2::talk(stream, site, permit).await;
+                    http2::serve_requests(stream, site, permit).await;
                 } else {
-                    talk(stream, site, permit).await;
+                    serve_requests(stream, site, permit).await;
                 }
             }
         }
@@ -192,13 +196,13 @@ async fn begins_tls(stream: &TcpStream) -> io::Result<bool> {
 
 /// Responds to a plain HTTP request on the TLS port with an error. Any other input gets no
 /// response.
-async fn refuse_plain(mut stream: TcpStream) -> io::Result<()> {
+async fn reject_plain_http(mut stream: TcpStream) -> io::Result<()> {
     let mut beginning = [0; 5];
     stream.read_exact(&mut beginning).await?;
     if !PLAIN_REQUESTS.contains(&&beginning) {
         return Ok(());
     }
-    stream.write_all(PLAIN_REFUSAL).await?;
+    stream.write_all(PLAIN_HTTP_REJECTION).await?;
     stream.shutdown().await?;
     // Drain the input: closing a socket with unread bytes sends a reset, which may overtake the
     // response.
@@ -208,7 +212,7 @@ async fn refuse_plain(mut stream: TcpStream) -> io::Result<()> {
 }
 
 /// Serves HTTP/1.1 requests until the client closes the connection or a limit is hit.
-async fn talk(
+async fn serve_requests(
     stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
     site: Rc<Site>,
     permit: &Rc<ConnectionPermit>,
@@ -217,10 +221,10 @@ async fn talk(
     let stream = tokio::io::join(Escaped::new(reader), writer);
     let answer = service_fn(|request: Request<Incoming>| {
         let site = Rc::clone(&site);
-        let asking = permit.asks();
+        let asking = permit.begin_request();
         async move {
             let mut response = site.answer(&request).await;
-            response.body_mut().asked_by(asking);
+            response.body_mut().set_request_guard(asking);
             if !request.body().is_end_stream() {
                 // Close after a request with a body, because `Escaped` may have corrupted the
                 // framing.
@@ -232,7 +236,7 @@ async fn talk(
     });
     let _ = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_WITHIN)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
         .max_headers(HEADERS_MAX)
         // A client may shut down its write side after its last request. The connection then closes

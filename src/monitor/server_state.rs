@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::{Io, Options};
-use trunkline_disk::figures::StoreFigures;
+use trunkline_disk::figures::StoreStats;
 use trunkline_jetstream::capacity::Capacity;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
@@ -39,12 +39,12 @@ pub struct ServerState {
     pub clock: Clock,
     pub logger: Logger,
     /// `None` without JetStream.
-    pub store: Option<Arc<StoreFigures>>,
+    pub store: Option<Arc<StoreStats>>,
     pub archive: Option<watch::Receiver<ArchiveStatus>>,
     pub capacity: Arc<Capacity>,
     /// The TLS acceptor of the client port.
     pub tls: Option<Arc<Acceptor>>,
-    pub certificate_ends: CertificateEnds,
+    pub certificate_ends: CertificateExpiries,
     /// The URL of the console's own port, if there is one.
     pub console_url: Option<String>,
     /// The address of the route port. `None` outside a cluster.
@@ -53,4 +53,4 @@ pub struct ServerState {
 }
 
 /// Each TLS listener's name, with the expiry time of its certificate in Unix seconds.
-pub type CertificateEnds = Vec<(&'static str, i64)>;
+pub type CertificateExpiries = Vec<(&'static str, i64)>;

@@ -8,7 +8,7 @@ use super::context::MonitorContext;
 use super::pages::{self, Route};
 use super::path::base_path;
 use super::query::Query;
-use super::reply::{Outgoing, Refusal, Reply};
+use super::reply::{Refusal, Reply, ResponsesInFlight};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -32,7 +32,7 @@ pub(super) type RequestCounts = Rc<RefCell<BTreeMap<&'static str, u64>>>;
 pub(super) struct Site {
     pub(super) base_path: String,
     pub(super) routes: Vec<Route>,
-    pub(super) outgoing: Outgoing,
+    pub(super) outgoing: ResponsesInFlight,
     pub(super) requests: RequestCounts,
     logger: Logger,
     /// `None` until the shards run.
@@ -45,7 +45,7 @@ impl Site {
         Site {
             base_path: base_path(configured_base_path),
             routes: [pages::PAGES, added].concat(),
-            outgoing: Outgoing::default(),
+            outgoing: ResponsesInFlight::default(),
             requests: RequestCounts::default(),
             logger,
             context: watch::Sender::new(None),
@@ -56,7 +56,7 @@ impl Site {
     /// Makes all pages available, once the shards are running.
     pub(super) fn open(&self, context: Rc<MonitorContext>) {
         let options = &context.server_state.options;
-        self.outgoing.keep_within(options.backlogs_max());
+        self.outgoing.set_bytes_max(options.backlogs_max());
         self.context.send_replace(Some(context));
     }
 

@@ -13,7 +13,7 @@ use crate::retained::Retained;
 use crate::sessions::Key;
 use crate::sessions::table::SessionTable;
 use crate::store_protocol::channel::siblings_subject;
-use crate::store_protocol::records::{News, Sibling, packed};
+use crate::store_protocol::records::{ConnectionEvent, Sibling, packed};
 use trunkline_base::budget::price;
 use trunkline_base::failures::kept;
 use trunkline_base::keyed::Keyed;
@@ -58,7 +58,7 @@ impl Core {
     /// Notifies the connection that owns a session, if any. `news` receives the connection's
     /// handle.
     #[inline]
-    pub(crate) fn notify<'a>(&mut self, key: Key, news: impl FnOnce(u64) -> News<'a>) {
+    pub(crate) fn notify<'a>(&mut self, key: Key, news: impl FnOnce(u64) -> ConnectionEvent<'a>) {
         if let Some((agent, handle)) = self.sessions[key].address {
             self.agents.send(agent, &news(handle));
         }
@@ -69,7 +69,7 @@ impl Core {
         let Some((id, handle)) = self.sessions[key].address else {
             return;
         };
-        if !self.leases.keeps_back(key, Reason(reason)) {
+        if !self.leases.hold_back(key, Reason(reason)) {
             self.agents.answer(id, handle, reason);
         }
     }
@@ -129,7 +129,7 @@ impl Core {
             self.messages.release(sequence);
             if self.sessions[key].terms.expiry_seconds == 0 {
                 let Reason(reason) = Reason::QUOTA_EXCEEDED;
-                self.notify(key, |handle| News::Dismissed { handle, reason });
+                self.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
             }
             let id = String::from_utf8_lossy(&self.sessions[key].id);
             let id = id.trim_start_matches('\0');

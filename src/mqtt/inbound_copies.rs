@@ -29,7 +29,7 @@ pub(crate) struct WaitingCopies {
 }
 
 impl WaitingCopies {
-    pub(crate) fn take_copy(&mut self, core: &mut Core, copy: Content<'_>, io: &mut Io<'_>) {
+    pub(crate) fn handle_copy(&mut self, core: &mut Core, copy: Content<'_>, io: &mut Io<'_>) {
         let envelope = Envelope::read(copy.headers);
         if envelope.store_id == core.partition.id {
             return;

@@ -103,10 +103,10 @@ impl ConnectionPermit {
     }
 
     /// Marks the connection as busy with a request, until the returned guard is dropped.
-    pub fn asks(self: &Rc<ConnectionPermit>) -> Asking {
+    pub fn begin_request(self: &Rc<ConnectionPermit>) -> RequestGuard {
         self.asking.set(self.asking.get() + 1);
         self.become_busy();
-        Asking(Rc::clone(self))
+        RequestGuard(Rc::clone(self))
     }
 
     fn become_idle(&self) {
@@ -136,9 +136,9 @@ impl Drop for ConnectionPermit {
 
 /// A guard for a request in progress. While it exists, its connection does not count as idle.
 #[derive(Debug)]
-pub struct Asking(Rc<ConnectionPermit>);
+pub struct RequestGuard(Rc<ConnectionPermit>);
 
-impl Drop for Asking {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         let permit = &self.0;
         permit.asking.set(permit.asking.get() - 1);
@@ -177,7 +177,7 @@ mod tests {
         let second = taken(&connection_permits);
         let third = taken(&connection_permits);
         // The first connection is idle again, but for a shorter time than the second.
-        drop(first.asks());
+        drop(first.begin_request());
         {
             let mut fourth = pin!(connection_permits.take());
             assert!(poll(fourth.as_mut()).is_none(), "all permits are taken");
@@ -195,9 +195,9 @@ mod tests {
         let connection_permits = ConnectionPermits::new(2);
         let one = taken(&connection_permits);
         let other = taken(&connection_permits);
-        let asking = one.asks();
-        let again = one.asks();
-        let others = other.asks();
+        let asking = one.begin_request();
+        let again = one.begin_request();
+        let others = other.begin_request();
         let mut late = pin!(connection_permits.take());
         assert!(poll(late.as_mut()).is_none());
         drop(asking);
@@ -215,7 +215,7 @@ mod tests {
     fn a_cancelled_wait_takes_no_permit() {
         let connection_permits = ConnectionPermits::new(1);
         let permit = taken(&connection_permits);
-        let asking = permit.asks();
+        let asking = permit.begin_request();
         assert!(poll(pin!(connection_permits.take())).is_none());
         drop(asking);
         drop(permit);

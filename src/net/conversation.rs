@@ -2,7 +2,7 @@
 //!
 //! Invariants
 //! - An invalid message ends the connection. Only a bug in this program can cause one.
-//! - [`Conversation::hear`] and [`Conversation::flush`] are cancel safe: cancelling them loses no
+//! - [`LocalClient::hear`] and [`LocalClient::flush`] are cancel safe: cancelling them loses no
 //!   data.
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
@@ -19,7 +19,7 @@ use trunkline_runtime::doorbell::Doorbells;
 
 /// The client's end of the connection.
 #[derive(Debug)]
-pub struct Conversation {
+pub struct LocalClient {
     stream: UnixStream,
     incoming: Vec<u8>,
     /// The number of bytes of `incoming` that were parsed.
@@ -34,7 +34,7 @@ pub struct Conversation {
 
 /// An event on the connection.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum ClientEvent {
     Message(ReceivedMessage),
     /// The shard has handled everything before the last `PING`.
     Pong,
@@ -57,10 +57,10 @@ pub struct ReceivedMessage {
     pub body: Vec<u8>,
 }
 
-impl Conversation {
+impl LocalClient {
     /// Wraps the client's end of a [`socket_pair`].
-    pub fn on(stream: UnixStream) -> Conversation {
-        Conversation {
+    pub fn on(stream: UnixStream) -> LocalClient {
+        LocalClient {
             stream,
             incoming: Vec::new(),
             heard: 0,
@@ -74,12 +74,12 @@ impl Conversation {
     ///
     /// # Errors
     /// If the process is out of file descriptors.
-    pub async fn internal(bells: &Doorbells, account: AccountId) -> io::Result<Conversation> {
+    pub async fn internal(bells: &Doorbells, account: AccountId) -> io::Result<LocalClient> {
         let (ours, theirs) = socket_pair()?;
         bells
-            .tell_when_ready(ShardId(0), Directive::Host(theirs, account))
+            .send_async(ShardId(0), Directive::Host(theirs, account))
             .await;
-        Ok(Conversation::on(ours))
+        Ok(LocalClient::on(ours))
     }
 
     /// Subscribes to all `subjects`. Their indexes continue from earlier calls.
@@ -94,18 +94,18 @@ impl Conversation {
 
     /// Publishes a message and waits until it is written.
     pub async fn publish(&mut self, subject: &str, headers: &[u8], body: &[u8]) -> io::Result<()> {
-        self.publish_later(subject, headers, body);
+        self.queue_publish(subject, headers, body);
         self.flush().await
     }
 
-    /// Queues a message, to be written by the next [`Conversation::flush`] or
-    /// [`Conversation::hear`].
-    pub fn publish_later(&mut self, subject: &str, headers: &[u8], body: &[u8]) {
-        self.request_later(subject, "", headers, body);
+    /// Queues a message, to be written by the next [`LocalClient::flush`] or
+    /// [`LocalClient::hear`].
+    pub fn queue_publish(&mut self, subject: &str, headers: &[u8], body: &[u8]) {
+        self.queue_request(subject, "", headers, body);
     }
 
-    /// Like `publish_later`, with a reply subject.
-    pub fn request_later(&mut self, subject: &str, reply: &str, headers: &[u8], body: &[u8]) {
+    /// Like `queue_publish`, with a reply subject.
+    pub fn queue_request(&mut self, subject: &str, reply: &str, headers: &[u8], body: &[u8]) {
         let verb: &[u8] = if headers.is_empty() {
             b"PUB "
         } else {
@@ -123,11 +123,11 @@ impl Conversation {
     }
 
     /// Discards the queued data, so that what the shard has already sent can still be received.
-    pub fn forget_unwritten(&mut self) {
+    pub fn discard_unwritten(&mut self) {
         self.written = self.outgoing.len();
     }
 
-    /// Sends a `PING`, to which the shard responds with a [`Heard::Pong`].
+    /// Sends a `PING`, to which the shard responds with a [`ClientEvent::Pong`].
     pub async fn ping(&mut self) -> io::Result<()> {
         self.send(PING).await
     }
@@ -169,12 +169,12 @@ impl Conversation {
     ///
     /// # Errors
     /// If the connection is lost, or the shard sends an invalid message.
-    pub async fn hear(&mut self) -> io::Result<Heard> {
+    pub async fn hear(&mut self) -> io::Result<ClientEvent> {
         loop {
             if self.unwritten() > 0 {
                 self.write_some()?;
                 if self.unwritten() == 0 {
-                    return Ok(Heard::Written);
+                    return Ok(ClientEvent::Written);
                 }
             }
             if let Some(heard) = self.next_parsed()? {
@@ -192,7 +192,7 @@ impl Conversation {
     }
 
     /// Parses the next event from the buffered input.
-    fn next_parsed(&mut self) -> io::Result<Option<Heard>> {
+    fn next_parsed(&mut self) -> io::Result<Option<ClientEvent>> {
         let mut found = None;
         while found.is_none()
             && let Some((heard, len)) = next(&self.incoming[self.heard..])?
@@ -243,7 +243,7 @@ pub fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
 /// Maximum number of bytes per read from the socket.
 const READ_AT_ONCE: usize = 16 * 1024;
 
-type Next = Option<(Option<Heard>, usize)>;
+type Next = Option<(Option<ClientEvent>, usize)>;
 
 /// Parses the first operation in `bytes`, if it is complete, and returns its event and length.
 /// Operations that are irrelevant here produce no event.
@@ -259,10 +259,10 @@ fn next(bytes: &[u8]) -> io::Result<Next> {
     };
     match verb {
         b"MSG" | b"HMSG" => {
-            let announced = read_line(line).ok_or_else(|| misunderstood(line))?;
+            let announced = read_line(line).ok_or_else(|| protocol_error(line))?;
             let sid = std::str::from_utf8(announced.sid).ok();
             let subscription = sid.and_then(|sid| sid.parse().ok());
-            let subscription = subscription.ok_or_else(|| misunderstood(line))?;
+            let subscription = subscription.ok_or_else(|| protocol_error(line))?;
             let end = len + announced.size + 2;
             let Some(tail) = bytes.get(len..end) else {
                 return Ok(None);
@@ -276,21 +276,21 @@ fn next(bytes: &[u8]) -> io::Result<Next> {
                 headers: headers.to_vec(),
                 body: body.to_vec(),
             };
-            Ok(Some((Some(Heard::Message(message)), end)))
+            Ok(Some((Some(ClientEvent::Message(message)), end)))
         }
-        b"PONG" => Ok(Some((Some(Heard::Pong), len))),
-        b"INFO" => Ok(Some((Some(Heard::Info(arguments.to_vec())), len))),
+        b"PONG" => Ok(Some((Some(ClientEvent::Pong), len))),
+        b"INFO" => Ok(Some((Some(ClientEvent::Info(arguments.to_vec())), len))),
         b"-ERR" => {
             let text = String::from_utf8_lossy(arguments)
                 .trim_matches('\'')
                 .to_owned();
-            Ok(Some((Some(Heard::Error(text)), len)))
+            Ok(Some((Some(ClientEvent::Error(text)), len)))
         }
         _ => Ok(Some((None, len))),
     }
 }
 
-fn misunderstood(line: &[u8]) -> io::Error {
+fn protocol_error(line: &[u8]) -> io::Error {
     let text = format!("the shard said {:?}", String::from_utf8_lossy(line));
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
@@ -301,7 +301,7 @@ mod tests {
 
     fn read(text: &str) -> Option<(ReceivedMessage, usize)> {
         match next(text.as_bytes()).expect("understood")? {
-            (Some(Heard::Message(message)), len) => Some((message, len)),
+            (Some(ClientEvent::Message(message)), len) => Some((message, len)),
             other => panic!("{other:?}"),
         }
     }
@@ -333,9 +333,9 @@ mod tests {
     #[test]
     fn other_operations_are_ignored_or_end_the_connection() {
         let pong = next(b"PONG\r\nMSG").expect("understood");
-        assert_eq!(pong, Some((Some(Heard::Pong), 6)));
+        assert_eq!(pong, Some((Some(ClientEvent::Pong), 6)));
         let error = next(b"-ERR 'x'\r\n").expect("valid");
-        assert_eq!(error, Some((Some(Heard::Error("x".to_owned())), 10)));
+        assert_eq!(error, Some((Some(ClientEvent::Error("x".to_owned())), 10)));
         for nothing in ["+OK\r\n", "PING\r\n"] {
             let heard = next(nothing.as_bytes()).expect("understood");
             assert_eq!(heard, Some((None, nothing.len())), "{nothing}");

@@ -1,7 +1,7 @@
 //! An HTTP response body: a buffer of initial bytes, optionally followed by a stream of further
 //! chunks.
 
-use crate::connection_permits::Asking;
+use crate::connection_permits::RequestGuard;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use std::convert::Infallible;
@@ -18,7 +18,7 @@ pub struct HttpBody<Guard = ()> {
     left: Bytes,
     more: Option<Receiver<Bytes>>,
     _guard: Guard,
-    _asking: Option<Asking>,
+    _asking: Option<RequestGuard>,
 }
 
 impl<Guard> HttpBody<Guard> {
@@ -54,7 +54,7 @@ impl<Guard> HttpBody<Guard> {
 
     /// Attaches the request's guard, so that its connection does not count as idle while the body
     /// is being sent.
-    pub fn asked_by(&mut self, asking: Asking) {
+    pub fn set_request_guard(&mut self, asking: RequestGuard) {
         self._asking = Some(asking);
     }
 }

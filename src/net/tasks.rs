@@ -24,7 +24,7 @@ pub fn spawn_thread(name: &str, main: impl AsyncFnOnce() + Send + 'static) -> io
     std::thread::Builder::new()
         .name(name.to_owned())
         .spawn(move || {
-            scheduler::be_polite(NICENESS);
+            scheduler::lower_priority(NICENESS);
             LocalSet::new().block_on(&runtime, main());
         })?;
     Ok(())
@@ -32,9 +32,9 @@ pub fn spawn_thread(name: &str, main: impl AsyncFnOnce() + Send + 'static) -> io
 
 /// An executor that runs hyper's internal tasks on the thread that owns the connection.
 #[derive(Clone, Copy, Debug)]
-pub struct OnThisThread;
+pub struct LocalExecutor;
 
-impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for OnThisThread {
+impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for LocalExecutor {
     fn execute(&self, task: F) {
         tokio::task::spawn_local(task);
     }

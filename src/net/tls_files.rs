@@ -31,7 +31,7 @@ pub fn load(tls: &Tls) -> Result<(Arc<Acceptor>, Vec<String>), String> {
     let acceptor = Acceptor::new(tls, &ThisMachine).map_err(|error| format!("tls: {error}"))?;
     let mut warnings = acceptor.warnings().to_vec();
     let keys = tls.certificates.iter().map(|files| &files.key);
-    warnings.extend(keys.filter(|key| is_open_to_all(key)).map(|key| {
+    warnings.extend(keys.filter(|key| is_world_readable(key)).map(|key| {
         let key = key.display();
         format!("The private key in {key} can be read by every user of this machine")
     }));
@@ -53,7 +53,7 @@ pub fn connector<'h>(
     ))
 }
 
-fn is_open_to_all(path: &Path) -> bool {
+fn is_world_readable(path: &Path) -> bool {
     metadata(path).is_ok_and(|about| about.permissions().mode() & READABLE_BY_OTHERS != 0)
 }
 

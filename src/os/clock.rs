@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use trunkline_base::clock::{Now, WallClock};
 
 /// If a spinning thread has not run for this long, it was preempted by another thread.
-const TAKEN_BY_OTHERS: Duration = Duration::from_micros(20);
+const PREEMPTION_THRESHOLD: Duration = Duration::from_micros(20);
 
 /// The smallest wall-clock discrepancy that counts as a clock step.
 const STEP_MIN: Duration = Duration::from_millis(10);
@@ -79,7 +79,7 @@ impl Clock {
             }
             rustix::thread::sched_yield();
             let now = Instant::now();
-            if now - start >= budget || now - looked_at >= TAKEN_BY_OTHERS {
+            if now - start >= budget || now - looked_at >= PREEMPTION_THRESHOLD {
                 return is_done();
             }
             looked_at = now;

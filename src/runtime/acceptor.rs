@@ -1,7 +1,7 @@
 //! Accepts connections on all listeners, and assigns each to a shard. *Once per connection, on
 //! shard 0.*
 
-use super::balance::{Loads, Newcomers};
+use super::balance::{ConnectionPlacer, Loads};
 use super::directive::{Accepted, Arrival, Directive};
 use super::doorbell::Doorbells;
 use super::driver::Driver;
@@ -50,7 +50,7 @@ pub struct ListeningSocket {
     /// `None` if the HTTP thread owns the socket.
     pub socket: Option<OwnedFd>,
     pub kind: ListenerKind,
-    pub callers: Callers,
+    pub callers: ListenerRole,
 }
 
 /// The connection count from which an MQTT client goes to the shard with the fewest connections.
@@ -58,7 +58,7 @@ const PACKED_DEVICES_MAX: u64 = 256;
 
 /// The kind of peer that connects to a listener. Leaf nodes do not count against `max_connections`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Callers {
+pub enum ListenerRole {
     Clients,
     /// Clients or leaf nodes: only a WebSocket's request reveals which.
     Both,
@@ -80,7 +80,7 @@ pub(super) struct Acceptor {
     listeners: Vec<Listener>,
     bells: Doorbells,
     /// Set with `placement: pack`.
-    newcomers: Option<Newcomers>,
+    newcomers: Option<ConnectionPlacer>,
     /// With `placement: spread`, the shard for the next connection that may be a leaf node.
     next_for_leaf: ShardId,
     connections_max: u64,
@@ -107,7 +107,7 @@ struct Listener {
     /// `None` once it is closed.
     socket: Option<OwnedFd>,
     kind: ListenerKind,
-    callers: Callers,
+    callers: ListenerRole,
     /// Whether a multishot accept is armed.
     is_armed: bool,
 }
@@ -145,7 +145,7 @@ impl Acceptor {
             listeners: sockets.into_iter().map(listener).collect(),
             handed: vec![0; bells.shards()],
             bells,
-            newcomers: loads.map(Newcomers::new),
+            newcomers: loads.map(ConnectionPlacer::new),
             next_for_leaf: ShardId(0),
             connections_max: u64::from(connections_max),
             next_number: 0,
@@ -263,7 +263,7 @@ impl Acceptor {
         let listener = self.listeners.get(usize::from(id.0))?;
         match result {
             Ok(socket) if self.is_reserved(&socket) => {
-                self.tell_of_reserve(now, log);
+                self.report_descriptor_shortage(now, log);
                 None
             }
             Ok(socket) => {
@@ -285,7 +285,7 @@ impl Acceptor {
             // The client disconnected before its connection was accepted.
             Err(Errno::CONNABORTED | Errno::PROTO | Errno::AGAIN) => None,
             Err(error) => {
-                self.turn_away_unseen(error, now, log);
+                self.handle_accept_error(error, now, log);
                 None
             }
         }
@@ -300,7 +300,7 @@ impl Acceptor {
         log: &mut Vec<Record>,
     ) -> Option<Arrival> {
         if self.is_reserved(&accepted.socket) {
-            self.tell_of_reserve(now, log);
+            self.report_descriptor_shortage(now, log);
             return None;
         }
         let is_open = self
@@ -326,7 +326,7 @@ impl Acceptor {
         let shard = self.choose(callers, total, has_tls, now);
         self.next_number += 1;
         let number = ClientNumber(self.next_number);
-        let is_welcome = total < self.connections_max || callers == Callers::Leafs;
+        let is_welcome = total < self.connections_max || callers == ListenerRole::Leafs;
         self.handed[shard.index()] += 1;
         let origin = accepted.origin.clone();
         let arrival = Arrival {
@@ -349,14 +349,14 @@ impl Acceptor {
     }
 
     /// Chooses the shard for a new connection, given `total` existing ones.
-    fn choose(&mut self, callers: Callers, total: u64, has_tls: bool, now: Now) -> ShardId {
+    fn choose(&mut self, callers: ListenerRole, total: u64, has_tls: bool, now: Now) -> ShardId {
         match &mut self.newcomers {
-            Some(newcomers) if callers != Callers::Devices || total < PACKED_DEVICES_MAX => {
+            Some(newcomers) if callers != ListenerRole::Devices || total < PACKED_DEVICES_MAX => {
                 newcomers.place(has_tls, now)
             }
             // Use round robin: a leaf node stops counting at its login, so its shard would always
             // have the fewest.
-            None if matches!(callers, Callers::Both | Callers::Leafs) => {
+            None if matches!(callers, ListenerRole::Both | ListenerRole::Leafs) => {
                 let shard = self.next_for_leaf;
                 let is_last = shard.index() + 1 == self.handed.len();
                 self.next_for_leaf = ShardId(if is_last { 0 } else { shard.0 + 1 });
@@ -380,7 +380,7 @@ impl Acceptor {
     }
 
     /// Counts a connection closed for lack of descriptors, and logs that at most once per second.
-    fn tell_of_reserve(&mut self, now: Now, log: &mut Vec<Record>) {
+    fn report_descriptor_shortage(&mut self, now: Now, log: &mut Vec<Record>) {
         self.refused += 1;
         if self.told_at.is_none_or(|at| now.since(at) >= BACK_OFF_MAX) {
             self.told_at = Some(now);
@@ -395,7 +395,7 @@ impl Acceptor {
 
     /// Handles an accept error. If the process is out of descriptors, which is the usual cause,
     /// uses the spare one to accept and close the waiting connections one by one.
-    fn turn_away_unseen(&mut self, error: Errno, now: Now, log: &mut Vec<Record>) {
+    fn handle_accept_error(&mut self, error: Errno, now: Now, log: &mut Vec<Record>) {
         let is_out_of_descriptors = matches!(error, Errno::MFILE | Errno::NFILE);
         let mut text = format!(
             "Temporary Client Accept Error ({}), sleeping {}ms",
@@ -482,7 +482,7 @@ mod tests {
             routes_a_peer: 0,
         };
         let mut acceptor = Acceptor::new(sockets, bells, None, None);
-        let shards = [(); 4].map(|()| acceptor.choose(Callers::Leafs, 0, false, Now::ZERO).0);
+        let shards = [(); 4].map(|()| acceptor.choose(ListenerRole::Leafs, 0, false, Now::ZERO).0);
         assert_eq!(shards, [0, 1, 2, 0]);
     }
 

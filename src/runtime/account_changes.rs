@@ -26,7 +26,7 @@ pub struct AccountChanges(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    noted: Mutex<Noted>,
+    noted: Mutex<ChangeQueue>,
     added: Notify,
 }
 
@@ -38,7 +38,7 @@ pub struct Counted {
 }
 
 #[derive(Default)]
-struct Noted {
+struct ChangeQueue {
     /// Accounts without clients have no entry.
     clients: KeyMap<AccountId, u32>,
     changes: Vec<Counted>,
@@ -68,13 +68,13 @@ impl AccountChanges {
         std::mem::take(&mut noted.changes)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Noted> {
+    fn lock(&self) -> MutexGuard<'_, ChangeQueue> {
         // Poisoning can be ignored, because a panicking shard ends the process.
         self.0.noted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Noted {
+impl ChangeQueue {
     fn note(&mut self, change: Change) {
         let before = self.clients.remove(change.account).unwrap_or_default();
         debug_assert!(

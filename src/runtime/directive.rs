@@ -3,7 +3,7 @@
 //! A shard's mailbox is in `doorbell`. It is bounded, and a shard handles a few directives per
 //! turn.
 
-use super::pulse::Pulse;
+use super::pulse::PumpStats;
 use super::pump::socket_move::MovedConnection;
 use std::convert::Infallible;
 use std::fmt;
@@ -19,7 +19,7 @@ use trunkline_protocols::wire::handshake::Relayed;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies};
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_routing::auth::{Check, CheckResult};
-use trunkline_routing::links::{LinkFacts, LinkOrder, ReplicaLinkFacts};
+use trunkline_routing::links::{LinkCommand, LinkInfo, ReplicaLinkInfo};
 use trunkline_shards::session::session_move::{Immovable, Mover};
 use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::Shard;
@@ -57,9 +57,9 @@ pub enum Directive {
     Host(OwnedFd, AccountId),
     /// Adopt a link to another server.
     Link(Box<NewLink>),
-    ReplicaLink(Box<NewLink<ReplicaLinkFacts>>),
+    ReplicaLink(Box<NewLink<ReplicaLinkInfo>>),
     /// Apply a command to the link with this number.
-    Order(ClientNumber, LinkOrder),
+    Order(ClientNumber, LinkCommand),
     Run(CommandRequest),
     /// Move a client to another shard.
     Move(MoveRequest),
@@ -143,7 +143,7 @@ pub struct Arrival {
 
 /// A connection to another server that has completed its handshake.
 #[derive(Debug)]
-pub struct NewLink<Facts = LinkFacts> {
+pub struct NewLink<Facts = LinkInfo> {
     pub socket: OwnedFd,
     /// `None` without TLS and compression.
     pub stages: Option<Box<Stages>>,
@@ -201,7 +201,7 @@ pub struct SurveyRequest {
 }
 
 /// Receives one page of the result, and the shard's utilization.
-pub type SurveyReply = Box<dyn FnOnce(SurveyPage, &Pulse) + Send>;
+pub type SurveyReply = Box<dyn FnOnce(SurveyPage, &PumpStats) + Send>;
 
 impl fmt::Debug for SurveyRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

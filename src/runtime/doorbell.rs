@@ -117,7 +117,7 @@ impl Doorbells {
     /// Sends a directive, blocking while the mailbox is full. It retries for as long as the shard
     /// lives, because a shard that missed the result of a write would wait for it forever.
     #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
-    pub fn tell_patiently(&self, shard: ShardId, mut directive: Directive) {
+    pub fn send_blocking(&self, shard: ShardId, mut directive: Directive) {
         let bell = &self.shards[shard.index()];
         while let Err(TrySendError::Full(returned)) = bell.try_send(directive) {
             directive = returned;
@@ -125,8 +125,8 @@ impl Doorbells {
         }
     }
 
-    /// The async version of [`Doorbells::tell_patiently`], for tokio tasks.
-    pub async fn tell_when_ready(&self, shard: ShardId, mut directive: Directive) {
+    /// The async version of [`Doorbells::send_blocking`], for tokio tasks.
+    pub async fn send_async(&self, shard: ShardId, mut directive: Directive) {
         let bell = &self.shards[shard.index()];
         while let Err(TrySendError::Full(returned)) = bell.try_send(directive) {
             directive = returned;
@@ -197,8 +197,8 @@ impl Doorbells {
 
     /// Announces that the shard is about to sleep. It must check for work once more after this
     /// call.
-    pub(super) fn fall_asleep(&self, shard: ShardId, is_unused: bool) {
-        self.shards[shard.index()].state.fall_asleep(is_unused);
+    pub(super) fn prepare_to_sleep(&self, shard: ShardId, is_unused: bool) {
+        self.shards[shard.index()].state.prepare_to_sleep(is_unused);
     }
 
     pub(super) fn wake_up(&self, shard: ShardId) {
@@ -242,7 +242,7 @@ mod tests {
         let (bells, mailboxes) = Doorbells::new(1).expect("an eventfd");
         let result = || Directive::Stored(Done::Files(Vec::new()));
         while bells.tell(ShardId(0), result()).is_none() {}
-        let worker = std::thread::spawn(move || bells.tell_patiently(ShardId(0), result()));
+        let worker = std::thread::spawn(move || bells.send_blocking(ShardId(0), result()));
         std::thread::sleep(Duration::from_secs(7));
         assert!(!worker.is_finished() && mailboxes[0].take().is_some());
         worker.join().expect("no panic");
@@ -262,7 +262,7 @@ mod tests {
             (true, ShardSet::EMPTY, false),
             (false, it, false),
         ] {
-            bells.fall_asleep(shard, is_unused);
+            bells.prepare_to_sleep(shard, is_unused);
             bells.wake(it, unhurried);
             assert_eq!(
                 bells.shards[0].state.claim_waking(Fenced::pass(), false),

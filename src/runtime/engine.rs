@@ -66,7 +66,7 @@ impl Engine {
         // Build the ring first, because its errors are more informative than glommio's.
         let mut driver = Driver::on_io_uring()?;
         if let Some(ring) = driver.ring().filter(|_| is_first) {
-            ring.try_locking::<PROBE_MEMORY>()?;
+            ring.check_lockable_memory::<PROBE_MEMORY>()?;
         }
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name(&format!("shard-{shard}"))

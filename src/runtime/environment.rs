@@ -13,7 +13,7 @@ use trunkline_disk::workers::StoreWorkers;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::listener::ListenerPolicies;
-use trunkline_routing::links::LinkNews;
+use trunkline_routing::links::LinkEvent;
 
 /// The handles and settings shared by all shards.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub struct Environment {
     pub passwords: PasswordWorkers,
     pub lookup_jobs: tokio::sync::mpsc::Sender<LookupJob>,
     /// Carries link events to the cluster membership.
-    pub link_news: UnboundedSender<(ClientNumber, LinkNews)>,
+    pub link_news: UnboundedSender<(ClientNumber, LinkEvent)>,
     /// Set with JetStream.
     pub store: Option<StoreWorkers>,
     pub clock: Clock,

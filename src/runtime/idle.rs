@@ -20,7 +20,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ConnectionId;
 use trunkline_os::clock::Clock;
-use trunkline_routing::lanes::Fed;
+use trunkline_routing::lanes::InflowStats;
 
 /// The number of arrivals that ends a linger early, because they are enough work for a turn.
 pub(super) const LINGER_ARRIVALS: usize = 64;
@@ -119,7 +119,7 @@ pub(super) struct Activity {
     strangers: u64,
     latest: [Option<ConnectionId>; 2],
     /// Messages received from other shards.
-    pub(super) fed: Fed,
+    pub(super) fed: InflowStats,
 }
 
 impl Activity {
@@ -380,7 +380,7 @@ mod tests {
     fn fed(messages: u64, parcels: u64, changes: u64) -> Activity {
         Activity {
             messages,
-            fed: Fed { parcels, changes },
+            fed: InflowStats { parcels, changes },
             ..Activity::default()
         }
     }

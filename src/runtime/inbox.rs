@@ -2,9 +2,9 @@
 //! path.*
 //!
 //! The shard processes a connection's input until the connection has used up its share of the turn
-//! ([`trunkline_base::limits::HELPING_STEPS`]). The rest of its bytes wait. Connections that have
-//! not had a share since their bytes arrived go before those that need another one. So a flooding
-//! client waits for the others, and they do not wait for it.
+//! ([`trunkline_base::limits::TIME_SLICE_STEPS`]). The rest of its bytes wait. Connections that
+//! have not had a share since their bytes arrived go before those that need another one. So a
+//! flooding client waits for the others, and they do not wait for it.
 //!
 //! Invariants
 //! - A connection's bytes are processed in the order in which they arrived.
@@ -15,7 +15,7 @@
 //!   only the first shares of authenticated clients. So their responses wait for one long share,
 //!   and not for the next one too. Short turns are never consecutive.
 
-use super::driver::buffers::Lent;
+use super::driver::buffers::ReceiveBuffer;
 use rustix::io::Errno;
 use std::collections::VecDeque;
 use trunkline_base::ids::ConnectionId;
@@ -69,7 +69,7 @@ pub(super) enum Part {
 /// Where received bytes are stored.
 #[derive(Debug)]
 pub(super) enum Received {
-    Lent(Lent),
+    ReceiveBuffer(ReceiveBuffer),
     /// Copied out of the receive buffer, to free it for other connections.
     Copied(Kept),
 }
@@ -78,7 +78,7 @@ impl Received {
     /// Consumes `count` bytes. Returns whether any remain.
     pub(super) fn skip(&mut self, count: usize) -> bool {
         match self {
-            Received::Lent(lent) => lent.skip(count),
+            Received::ReceiveBuffer(lent) => lent.skip(count),
             Received::Copied(kept) => kept.skip(count),
         }
     }
@@ -168,11 +168,11 @@ impl Waiting {
     }
 
     /// Removes the last receive buffer, and returns it with its index.
-    pub(super) fn take_last_lent(&mut self, inbox: &mut Inbox) -> Option<(usize, Lent)> {
-        let is_lent = |part: &Part| matches!(part, Part::Received(Received::Lent(_)));
+    pub(super) fn take_last_lent(&mut self, inbox: &mut Inbox) -> Option<(usize, ReceiveBuffer)> {
+        let is_lent = |part: &Part| matches!(part, Part::Received(Received::ReceiveBuffer(_)));
         let index = self.parts.iter().rposition(is_lent)?;
         match self.parts.remove(index)? {
-            Part::Received(Received::Lent(lent)) => {
+            Part::Received(Received::ReceiveBuffer(lent)) => {
                 inbox.lent -= 1;
                 Some((index, lent))
             }
@@ -211,14 +211,18 @@ impl Inbox {
     }
 
     /// Records that a share took much more than a turn's budget.
-    pub(super) fn note_long_share(&mut self) {
+    pub(super) fn record_long_share(&mut self) {
         self.owes_short = !self.is_short;
     }
 
     /// Defers the next connection to a later turn if this one is short and its client has not
     /// authenticated, because a login may be slow. Returns whether it was deferred.
     #[inline]
-    pub(super) fn puts_off(&mut self, id: ConnectionId, is_known: impl FnOnce() -> bool) -> bool {
+    pub(super) fn defers_login(
+        &mut self,
+        id: ConnectionId,
+        is_known: impl FnOnce() -> bool,
+    ) -> bool {
         let waits = self.is_short && !is_known();
         if waits {
             self.second_helpings.push_back(id);
@@ -281,7 +285,7 @@ impl Inbox {
     #[inline]
     fn count_in(&mut self, part: &Part) {
         match part {
-            Part::Received(Received::Lent(_)) => self.lent += 1,
+            Part::Received(Received::ReceiveBuffer(_)) => self.lent += 1,
             Part::Received(Received::Copied(kept)) | Part::Opened(kept) | Part::Decrypted(kept) => {
                 self.kept_bytes += kept.bytes.len();
             }
@@ -292,7 +296,7 @@ impl Inbox {
     #[inline]
     fn count_out(&mut self, part: &Part) {
         match part {
-            Part::Received(Received::Lent(_)) => self.lent -= 1,
+            Part::Received(Received::ReceiveBuffer(_)) => self.lent -= 1,
             Part::Received(Received::Copied(kept)) | Part::Opened(kept) | Part::Decrypted(kept) => {
                 self.kept_bytes -= kept.bytes.len();
             }
@@ -406,13 +410,13 @@ mod tests {
         for letter in [b"a", b"b", b"c"] {
             inbox.begin_turn();
             assert_eq!(hear(&mut inbox, &mut all, 1), Some((0, letter.to_vec())));
-            inbox.note_long_share();
+            inbox.record_long_share();
             inbox.add(id(1), &mut all[1], kept(b"q"));
             inbox.begin_turn();
             assert_eq!(hear(&mut inbox, &mut all, 1), Some((1, b"q".to_vec())));
             assert_eq!(hear(&mut inbox, &mut all, 1), None);
             // A long share in a short turn does not starve the others.
-            inbox.note_long_share();
+            inbox.record_long_share();
         }
     }
 
@@ -420,14 +424,14 @@ mod tests {
     fn logins_wait_for_the_turn_after_a_short_one() {
         let mut inbox = Inbox::default();
         let mut all = [Waiting::default(), Waiting::default()];
-        inbox.note_long_share();
+        inbox.record_long_share();
         inbox.add(id(0), &mut all[0], kept(b"CONNECT"));
         inbox.add(id(1), &mut all[1], kept(b"PING"));
         for wanted in [1, 0] {
             inbox.begin_turn();
             let mut heard = Vec::new();
             while let Some(next) = inbox.next() {
-                if !inbox.puts_off(next, || next == id(1)) {
+                if !inbox.defers_login(next, || next == id(1)) {
                     heard.push(next);
                 }
             }

@@ -98,7 +98,7 @@ impl PasswordWorkers {
             thread::Builder::new()
                 .name(format!("passwords-{index}"))
                 .spawn(move || {
-                    scheduler::be_polite(NICENESS);
+                    scheduler::lower_priority(NICENESS);
                     work(&queue, |job, is_right| report(&bells, &job, is_right));
                 })?;
         }
@@ -237,7 +237,7 @@ fn report(bells: &Doorbells, job: &Job, is_right: Option<bool>) {
         Some(is_right) => Directive::Checked(job.connection, CheckResult::Password(is_right)),
         None => Directive::Unchecked(job.connection),
     };
-    bells.tell_patiently(job.shard, answer);
+    bells.send_blocking(job.shard, answer);
 }
 
 #[cfg(test)]
@@ -300,7 +300,7 @@ mod tests {
         /// Queues a check. Returns whether it was accepted.
         fn bring(&mut self, slot: u32, from: u8, given: &str) -> bool {
             let (mut check, claimant) = check(given);
-            check.come_from(Source::V4([10, 0, 0, from].into()));
+            check.set_login_source(Source::V4([10, 0, 0, from].into()));
             self.claimants.push(claimant);
             self.queue.0.lock().work.push(Job {
                 shard: ShardId(0),

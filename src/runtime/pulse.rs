@@ -8,7 +8,7 @@ use trunkline_base::histogram::Histogram;
 
 /// Cumulative counters since the shard started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pulse {
+pub struct PumpStats {
     pub turns: u64,
     /// The durations of busy turns.
     pub turn_times: Histogram,
@@ -26,7 +26,7 @@ pub struct Pulse {
     began_at: Option<Now>,
 }
 
-impl Pulse {
+impl PumpStats {
     #[inline]
     pub(super) fn turn_begins(&mut self, now: Now) {
         self.turns += 1;
@@ -37,7 +37,7 @@ impl Pulse {
 
     /// Records that the shard has gone idle.
     #[inline]
-    pub(super) fn rests(&mut self, now: Now) {
+    pub(super) fn record_idle(&mut self, now: Now) {
         if let Some(began_at) = self.began_at.take() {
             self.turn_times.record(began_at, now);
         }
@@ -57,10 +57,10 @@ mod tests {
     #[test]
     fn a_busy_turn_lasts_until_the_shard_rests() {
         let at = |micros| Now::ZERO.after(Duration::from_micros(micros));
-        let mut pulse = Pulse::default();
+        let mut pulse = PumpStats::default();
         pulse.turn_begins(at(5));
         pulse.turn_ends(at(5), true);
-        pulse.rests(at(7));
+        pulse.record_idle(at(7));
         pulse.turn_begins(at(1000));
         assert_eq!(pulse.turn_times.sum(), Duration::from_micros(2));
     }
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn a_busy_turn_lasts_until_the_next_and_an_idle_one_is_not_measured() {
         let at = |micros| Now::ZERO.after(Duration::from_micros(micros));
-        let mut pulse = Pulse::default();
+        let mut pulse = PumpStats::default();
         for (begin, is_busy) in [
             (0, true),
             (3, false),

@@ -34,7 +34,7 @@ impl Fenced {
 
 impl SleepState {
     /// Marks the shard as asleep. It must check for work once more after this call.
-    pub(super) fn fall_asleep(&self, is_unused: bool) {
+    pub(super) fn prepare_to_sleep(&self, is_unused: bool) {
         self.is_unused.store(is_unused, Ordering::Relaxed);
         self.is_asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);

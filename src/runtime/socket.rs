@@ -308,7 +308,7 @@ impl Socket {
     /// Whether the stages have bytes of their own to send, even if the connection is closing.
     pub(super) fn stages_owe_bytes(&self) -> bool {
         let stages = self.transport.stages.as_ref();
-        stages.is_some_and(|stages| stages.owe_bytes())
+        stages.is_some_and(|stages| stages.has_pending_output())
     }
 
     /// Whether received bytes still have a session to go to.

@@ -38,7 +38,7 @@ impl Trimming {
     }
 
     /// Called before a sleep. Returns whether the shard must [`trim`] first.
-    pub(super) fn falls_asleep(&mut self, now: Now, has_streams: bool) -> bool {
+    pub(super) fn before_sleep(&mut self, now: Now, has_streams: bool) -> bool {
         let since = *self.works_since.get_or_insert(now);
         let is_due =
             std::mem::take(&mut self.is_due) || has_streams && now.since(since) >= BUSY_EVERY;
@@ -76,7 +76,7 @@ pub(super) struct Growth {
 
 impl Growth {
     /// Called before a sleep. Returns whether the shard must [`trim`] first.
-    pub(super) fn falls_asleep(&mut self, now: Now, entries: usize) -> bool {
+    pub(super) fn before_sleep(&mut self, now: Now, entries: usize) -> bool {
         self.entries = self.entries.min(entries);
         self.has_grown = entries - self.entries >= GROWTH_MIN.max(self.entries / GROWTH_PART);
         let is_due = self.has_grown && now >= self.next_at;
@@ -117,15 +117,15 @@ mod tests {
     fn a_shard_trims_when_its_tables_have_grown_but_not_at_each_step() {
         let mut growth = Growth::default();
         let now = Now::ZERO;
-        assert!(!growth.falls_asleep(now, GROWTH_MIN - 1));
-        assert!(growth.falls_asleep(now, 100_000));
-        assert!(!growth.falls_asleep(now, 101_000));
+        assert!(!growth.before_sleep(now, GROWTH_MIN - 1));
+        assert!(growth.before_sleep(now, 100_000));
+        assert!(!growth.before_sleep(now, 101_000));
         assert_eq!(growth.deadline(), None);
-        assert!(!growth.falls_asleep(now, 102_000));
+        assert!(!growth.before_sleep(now, 102_000));
         let later = growth.deadline().expect("it was put off");
-        assert!(growth.falls_asleep(later, 102_000));
-        assert!(!growth.falls_asleep(later.after(QUIET), 0));
-        assert!(growth.falls_asleep(later.after(QUIET), GROWTH_MIN));
+        assert!(growth.before_sleep(later, 102_000));
+        assert!(!growth.before_sleep(later.after(QUIET), 0));
+        assert!(growth.before_sleep(later.after(QUIET), GROWTH_MIN));
     }
 
     #[test]
@@ -134,15 +134,15 @@ mod tests {
         let mut now = Now::ZERO;
         let mut trims = 0;
         for _ in 0..250 {
-            trims += u32::from(trimming.falls_asleep(now, true));
+            trims += u32::from(trimming.before_sleep(now, true));
             trimming.has_slept(QUIET / 10);
             now = now.after(QUIET / 10);
         }
         assert_eq!(trims, 2);
-        assert!(!trimming.falls_asleep(now.after(BUSY_EVERY), false));
+        assert!(!trimming.before_sleep(now.after(BUSY_EVERY), false));
         assert_eq!(trimming.sleep_max(), Some(QUIET));
         trimming.has_slept(QUIET);
-        assert!(trimming.falls_asleep(now.after(QUIET), false));
+        assert!(trimming.before_sleep(now.after(QUIET), false));
         assert_eq!(trimming.sleep_max(), None);
     }
 }

@@ -21,7 +21,7 @@ pub(super) const NAME_IN_USE: u16 = errors::STREAM_NAME_IN_USE.err_code;
 
 /// Transient errors: no leader, unknown outcome, offline, too many requests. 0 stands for a status
 /// without an error.
-const PASSING: [u16; 8] = [0, 10008, 10051, 10118, 10119, 10167, 10194, 10195];
+const TRANSIENT_ERRORS: [u16; 8] = [0, 10008, 10051, 10118, 10119, 10167, 10194, 10195];
 
 const REPEAT_FIRST: Duration = Duration::from_millis(500);
 const REPEAT_AFTER_REFUSAL: Duration = Duration::from_millis(100);
@@ -75,8 +75,8 @@ impl Failure {
         Failure::new(errors::CLUSTER_NOT_AVAILABLE.description)
     }
 
-    pub(super) fn may_pass(&self) -> bool {
-        PASSING.contains(&self.code)
+    pub(super) fn is_transient(&self) -> bool {
+        TRANSIENT_ERRORS.contains(&self.code)
     }
 }
 
@@ -134,7 +134,7 @@ impl Adapter {
         self.calls.remove(&number)
     }
 
-    pub(super) fn repeat_call(&mut self, number: u64, io: &mut Io<'_>) {
+    pub(super) fn retry_call(&mut self, number: u64, io: &mut Io<'_>) {
         let call = self.cancel_call(number).expect("its timer ends with it");
         if self.time.now.since(call.began) < PATIENCE {
             return self.send_call(number, call);
@@ -155,7 +155,7 @@ impl Adapter {
             _ => outcome(answer),
         };
         match outcome {
-            Err(failure) if failure.may_pass() => {
+            Err(failure) if failure.is_transient() => {
                 call.failure = Some(failure);
                 let waited = self.time.now.since(call.began);
                 self.wake(Timer::Call(number), REPEAT_AFTER_REFUSAL.max(waited / 4));
@@ -169,8 +169,8 @@ impl Adapter {
 
     fn finish_call(&mut self, purpose: Purpose, outcome: Outcome<'_>, io: &mut Io<'_>) {
         match purpose {
-            Purpose::List(offset) => self.take_list(offset, outcome),
-            Purpose::Lookup(stream) => self.take_lookup(&stream, outcome),
+            Purpose::List(offset) => self.handle_stream_list(offset, outcome),
+            Purpose::Lookup(stream) => self.handle_lookup(&stream, outcome),
             Purpose::Update(stream) => self.take_update(&stream, outcome),
             Purpose::Channel(number, call) => self.channel_answered(number, call, outcome),
             Purpose::Group(number, call) => self.group_answered(number, call, outcome, io),

@@ -230,7 +230,7 @@ impl Adapter {
         self.channels.listing = Some(self.call("STREAM.LIST", body, Purpose::List(offset)));
     }
 
-    pub(super) fn take_list(&mut self, offset: usize, outcome: Outcome<'_>) {
+    pub(super) fn handle_stream_list(&mut self, offset: usize, outcome: Outcome<'_>) {
         let page: Page = match calls::read(outcome) {
             Ok(page) => page,
             Err(failure) => {
@@ -247,7 +247,7 @@ impl Adapter {
         }
     }
 
-    pub(super) fn take_advisory(&mut self, subject: &[u8]) {
+    pub(super) fn handle_advisory(&mut self, subject: &[u8]) {
         let ending = str::from_utf8(subject).ok();
         let Some((what, stream)) =
             ending.and_then(|it| it.strip_prefix(ADVISORIES)?.split_once('.'))
@@ -273,7 +273,7 @@ impl Adapter {
         }
     }
 
-    pub(super) fn take_lookup(&mut self, stream: &str, outcome: Outcome<'_>) {
+    pub(super) fn handle_lookup(&mut self, stream: &str, outcome: Outcome<'_>) {
         self.channels.lookups.remove(stream);
         if let Ok(StreamInfo { config, .. }) = calls::read(outcome) {
             self.learn(config);
@@ -404,7 +404,7 @@ impl Adapter {
         let own = &self.channels;
         if !own.is_listed || !own.lookups.is_empty() && waited < LOOKUP_WAIT {
             if waited >= PATIENCE {
-                self.refuse_waiting(number, &errors::CLUSTER_NOT_AVAILABLE.description);
+                self.reject_waiting(number, &errors::CLUSTER_NOT_AVAILABLE.description);
             }
             return self.wake(Timer::Channel(number), TICK);
         }
@@ -422,7 +422,7 @@ impl Adapter {
         match self.admit_channel(number) {
             Ok(()) => self.ask(number, ChannelCall::Create),
             Err(text) => {
-                self.refuse_waiting(number, &text);
+                self.reject_waiting(number, &text);
                 self.channels.touch(number);
             }
         }
@@ -454,10 +454,10 @@ impl Adapter {
     }
 
     /// Rejects the publishes and subscriptions that wait for a channel.
-    fn refuse_waiting(&mut self, number: u64, error: &str) {
-        self.refuse_unsent(number, Now::NEVER, error);
+    fn reject_waiting(&mut self, number: u64, error: &str) {
+        self.reject_unsent(number, Now::NEVER, error);
         for group in self.channels.get(number).groups.clone() {
-            self.refuse_joins(group, error);
+            self.reject_joins(group, error);
         }
     }
 
@@ -485,7 +485,7 @@ impl Adapter {
         match call {
             ChannelCall::Info | ChannelCall::Create => self.take_stream(number, call, of),
             ChannelCall::LastMessage | ChannelCall::Consumers => {
-                self.take_activity(number, call, of);
+                self.handle_activity(number, call, of);
             }
             ChannelCall::Delete => (channel.active_at, channel.ask_at) = (now, now),
         }
@@ -504,12 +504,12 @@ impl Adapter {
                 code: NAME_IN_USE,
                 text: format!("stream {:?} exists, and is no channel", channel.stream),
             },
-            Err(failure) if failure.may_pass() => {
+            Err(failure) if failure.is_transient() => {
                 channel.state = State::Unknown;
                 channel.ask_at = now.after(ASK_AGAIN);
                 let is_unused =
                     channel.groups.is_empty() && !self.channels.admitted.contains(&place);
-                self.refuse_waiting(number, &failure.text);
+                self.reject_waiting(number, &failure.text);
                 if is_unused {
                     self.forget_channel(number);
                 }
@@ -525,11 +525,11 @@ impl Adapter {
         channel.state = State::Missing(now);
         self.channels.admitted.remove(&place);
         if failure.code != STREAM_NOT_FOUND || matches!(call, ChannelCall::Create) {
-            self.refuse_waiting(number, &failure.text);
+            self.reject_waiting(number, &failure.text);
         }
     }
 
-    fn take_activity(&mut self, number: u64, call: ChannelCall, outcome: Outcome<'_>) {
+    fn handle_activity(&mut self, number: u64, call: ChannelCall, outcome: Outcome<'_>) {
         let now = self.time.now;
         let idle = match call {
             ChannelCall::LastMessage => calls::read(outcome).map(|info: StreamInfo| {

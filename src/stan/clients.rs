@@ -87,7 +87,7 @@ impl Adapter {
         let reply = self.reply_of(message);
         match ConnectRequest::decode(message.payload) {
             Ok(request) => self.admit(request, reply, io),
-            Err(_) => self.refuse_connect(reply, INVALID_CONNECT),
+            Err(_) => self.reject_connect(reply, INVALID_CONNECT),
         }
     }
 
@@ -112,7 +112,7 @@ impl Adapter {
         } else {
             return self.register(request, reply, io);
         };
-        self.refuse_connect(reply, refusal);
+        self.reject_connect(reply, refusal);
     }
 
     /// Checks whether the current holder of an id is alive, before admitting a new client with that
@@ -120,7 +120,7 @@ impl Adapter {
     fn challenge(&mut self, holder: Sequence, new: ConnectRequest, to: Vec<u8>, io: &mut Io<'_>) {
         let client = self.clients.all.get_mut(&holder).expect("it has the id");
         if client.challenger.is_some() {
-            self.refuse_connect(to, ID_TAKEN);
+            self.reject_connect(to, ID_TAKEN);
         } else if io.clients.exists(client.heartbeat_inbox.as_bytes()) {
             client.challenger = Some(Box::new((new, to)));
             self.send_heartbeat(holder, CHALLENGE_WAIT);
@@ -132,7 +132,7 @@ impl Adapter {
     /// Registers a client, replacing any client with the same id.
     fn register(&mut self, request: ConnectRequest, reply: Vec<u8>, io: &mut Io<'_>) {
         if io.log.fault().is_some() {
-            return self.refuse_connect(reply, NO_RESOURCES);
+            return self.reject_connect(reply, NO_RESOURCES);
         }
         let pattern = |subscription| self.subjects.pattern(subscription);
         let mut answer = ConnectResponse {
@@ -179,7 +179,7 @@ impl Adapter {
         self.clients.all.insert(number, client);
     }
 
-    fn refuse_connect(&mut self, to: Vec<u8>, error: &str) {
+    fn reject_connect(&mut self, to: Vec<u8>, error: &str) {
         self.count_failure(Failed::Connect, error);
         let answer = ConnectResponse {
             error: error.to_owned(),
@@ -202,7 +202,7 @@ impl Adapter {
         self.records.remove(number);
         self.depart(client.members, reply);
         if let Some(challenger) = client.challenger {
-            self.refuse_connect(challenger.1, ID_TAKEN);
+            self.reject_connect(challenger.1, ID_TAKEN);
         }
     }
 
@@ -276,7 +276,7 @@ impl Adapter {
             return;
         };
         if let Some(challenger) = client.challenger.take() {
-            self.refuse_connect(challenger.1, ID_TAKEN);
+            self.reject_connect(challenger.1, ID_TAKEN);
         }
         self.note_failures(number, 0);
     }

@@ -35,8 +35,8 @@ const ACK_GRACE: Duration = Duration::from_millis(5);
 const EXPIRIES_A_SLICE: usize = 1024;
 
 /// Minimum and maximum interval for polling absent members.
-const LOOK_SOON: Duration = Duration::from_millis(10);
-const LOOK_LATE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// The state of a group's traffic with its consumer.
 #[derive(Debug, Default)]
@@ -88,8 +88,8 @@ impl Adapter {
         let flow = &mut group.flow;
         let windows = &mut group.windows;
         if windows.has_absent() && flow.look_at <= now {
-            windows.look_for_absent(|inbox| io.clients.exists(inbox));
-            flow.look_after = (2 * flow.look_after).clamp(LOOK_SOON, LOOK_LATE);
+            windows.poll_absent(|inbox| io.clients.exists(inbox));
+            flow.look_after = (2 * flow.look_after).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
             flow.look_at = now.after(flow.look_after);
         }
         let wait = (group.config.as_ref()).map_or(Duration::MAX, |it| it.ack_wait.duration());
@@ -182,13 +182,18 @@ impl Adapter {
         }
     }
 
-    pub(super) fn take_delivery(&mut self, inbox: u32, message: &Publication<'_>, io: &mut Io<'_>) {
+    pub(super) fn handle_delivery(
+        &mut self,
+        inbox: u32,
+        message: &Publication<'_>,
+        io: &mut Io<'_>,
+    ) {
         let Some(&number) = self.groups.by_inbox.get(&inbox) else {
             return;
         };
         self.groups.touch(number);
         let Some((_, numbers)) = read_ack(message.reply) else {
-            return self.take_status(number, message.headers);
+            return self.handle_status(number, message.headers);
         };
         let group = self.groups.get_mut(number);
         if let Some(pull) = &mut group.flow.pull {
@@ -242,7 +247,7 @@ impl Adapter {
     }
 
     /// Handles a status message from the consumer. Any status ends the pull.
-    fn take_status(&mut self, number: u64, headers: &[u8]) {
+    fn handle_status(&mut self, number: u64, headers: &[u8]) {
         let first = headers.split(|byte| *byte == b'\r').next();
         let status = first.and_then(|it| str::from_utf8(it.strip_prefix(b"NATS/1.0 ")?).ok());
         let (Some(status), group) = (status, self.groups.get_mut(number)) else {
@@ -275,7 +280,7 @@ impl Adapter {
         }
     }
 
-    pub(super) fn take_ack(&mut self, member: u64, payload: &[u8]) {
+    pub(super) fn handle_ack(&mut self, member: u64, payload: &[u8]) {
         let Ok(ack) = Ack::decode(payload) else {
             return self.count_failure(Failed::Decoding, "");
         };
@@ -305,7 +310,7 @@ impl Adapter {
         }
     }
 
-    pub(super) fn tell_consumer(&mut self, number: u64, what: Bulk, messages: &[Sequence]) {
+    pub(super) fn send_bulk_acks(&mut self, number: u64, what: Bulk, messages: &[Sequence]) {
         for some in messages.chunks(Bulk::MAX) {
             self.send_to_consumer(number, (0, 0), what, some);
         }

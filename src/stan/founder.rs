@@ -13,8 +13,8 @@ use trunkline_jetstream::stream::service::{Founder, FounderEffect};
 use trunkline_jetstream::stream::{OutboundMessage, Publication};
 
 /// Minimum and maximum interval for polling for the adapter.
-const LOOK_SOON: Duration = Duration::from_millis(2);
-const LOOK_LATE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 const LOOK_WHILE_SERVED: Duration = Duration::from_secs(1);
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -72,7 +72,8 @@ impl Founder for StreamFounder {
         }
         self.missed_since = self.missed_since.min(now);
         self.is_served = false;
-        self.look_at = now.after((now.since(self.missed_since) / 4).clamp(LOOK_SOON, LOOK_LATE));
+        self.look_at = now
+            .after((now.since(self.missed_since) / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
         let options = server.streaming.as_ref().filter(|_| self.ask_at <= now)?;
         self.ask_at = now.after(ASK_EVERY);
         Some(FounderEffect::Send(OutboundMessage {

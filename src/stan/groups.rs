@@ -319,7 +319,9 @@ impl Adapter {
             (Some(Step::Join(_)), None) => return self.end_step(number, Ok(()), io),
             (Some(Step::Join(_)), _) if !is_open => return,
             (Some(Step::Join(join)), Some(terms)) => match (&group.config, join.start) {
-                (Some(config), _) if !group.is_in_doubt && with_terms(config, terms).is_none() => {
+                (Some(config), _)
+                    if !group.is_in_doubt && with_member_options(config, terms).is_none() =>
+                {
                     return self.end_step(number, Ok(()), io);
                 }
                 _ if exists => GroupCall::Find,
@@ -414,7 +416,7 @@ impl Adapter {
                 let outcome = self.take_consumer(number, of);
                 let group = self.groups.get(number);
                 let both = group.config.as_ref().zip(group.joining());
-                let changed = both.and_then(|(config, terms)| with_terms(config, terms));
+                let changed = both.and_then(|(config, terms)| with_member_options(config, terms));
                 match (changed, call, &outcome) {
                     (Some(config), GroupCall::Find, Ok(())) => self.put_consumer(number, &config),
                     _ => self.end_step(number, outcome, io),
@@ -471,11 +473,11 @@ impl Adapter {
 
     fn refuse_join(&mut self, join: Join, error: &str) {
         self.leave(join.member, false, 0);
-        self.refuse_subscription(join.reply, error);
+        self.reject_subscription(join.reply, error);
     }
 
     /// Rejects the members that wait to join, except one whose request is in flight.
-    pub(super) fn refuse_joins(&mut self, number: u64, error: &str) {
+    pub(super) fn reject_joins(&mut self, number: u64, error: &str) {
         let group = self.groups.get_mut(number);
         let kept = group.steps.len().min(group.is_asking.into());
         let mut joins = Vec::new();
@@ -516,9 +518,9 @@ impl Adapter {
 }
 
 /// Returns `config` with a new member's options applied, or `None` if that changes nothing.
-fn with_terms(config: &ConsumerConfig, terms: &MemberOptions) -> Option<ConsumerConfig> {
+fn with_member_options(config: &ConsumerConfig, terms: &MemberOptions) -> Option<ConsumerConfig> {
     let mut new = config.clone();
-    (terms.identity()).apply_terms(&mut new, terms.window, terms.wait());
+    (terms.identity()).apply_member_options(&mut new, terms.window, terms.wait());
     (new != *config).then_some(new)
 }
 

@@ -216,10 +216,10 @@ impl Adapter {
         self.time = io.time;
         match subscription {
             AdapterSubscription::Publishes => self.publish(message, io),
-            AdapterSubscription::Deliveries(number) => self.take_delivery(number, message, io),
+            AdapterSubscription::Deliveries(number) => self.handle_delivery(number, message, io),
             AdapterSubscription::Inbox => {
                 match self.subjects.read_inbox(message.subject.as_bytes()) {
-                    Some((subjects::ACK, member)) => self.take_ack(member, message.payload),
+                    Some((subjects::ACK, member)) => self.handle_ack(member, message.payload),
                     _ if message.headers.starts_with(b"NATS/1.0 503") => {}
                     Some((subjects::HEARTBEAT, client)) => self.heartbeat_answered(client),
                     Some((subjects::PROBE, _)) if self.stage == Stage::Probing => self.yield_id(),
@@ -228,7 +228,7 @@ impl Adapter {
             }
             AdapterSubscription::Answers => {
                 match self.subjects.read_own(message.subject.as_bytes()) {
-                    Some((subjects::STORED, ticket)) => self.take_stored(ticket, message),
+                    Some((subjects::STORED, ticket)) => self.handle_publish_ack(ticket, message),
                     Some((subjects::ANSWER, call)) => self.take_answer(call, message, io),
                     _ => {}
                 }
@@ -239,7 +239,7 @@ impl Adapter {
             AdapterSubscription::Subscribes => self.subscribe(message, io),
             AdapterSubscription::Unsubscribes => self.unsubscribe(message, true, io),
             AdapterSubscription::SubscriptionCloses => self.unsubscribe(message, false, io),
-            AdapterSubscription::Advisories => self.take_advisory(message.subject.as_bytes()),
+            AdapterSubscription::Advisories => self.handle_advisory(message.subject.as_bytes()),
             AdapterSubscription::Presence => {}
         }
     }
@@ -285,7 +285,7 @@ impl Adapter {
             Timer::Probe => self.probe(io),
             Timer::Publishes => self.forget_old_publishes(),
             Timer::Listing => self.list_channels(0),
-            Timer::Call(number) => self.repeat_call(number, io),
+            Timer::Call(number) => self.retry_call(number, io),
             Timer::Client(client) => self.review_client(client, io),
             Timer::Channel(number) => self.channels.touch(number),
             Timer::Group(number) => self.groups.touch(number),

@@ -168,13 +168,18 @@ impl Identity<'_> {
             "" => config.inactive_threshold = Nanos::from_secs(3600),
             _ => config.durable = name.to_owned(),
         }
-        self.apply_terms(&mut config, window, ack_wait);
+        self.apply_member_options(&mut config, window, ack_wait);
         config
     }
 
     /// Applies a member's window and ack wait. In a group, each member has its own window, which
     /// the consumer does not enforce.
-    pub(super) fn apply_terms(&self, config: &mut ConsumerConfig, window: u32, wait: Duration) {
+    pub(super) fn apply_member_options(
+        &self,
+        config: &mut ConsumerConfig,
+        window: u32,
+        wait: Duration,
+    ) {
         config.ack_wait = nanos(wait);
         if self.group.is_empty() {
             config.max_ack_pending = window.into();

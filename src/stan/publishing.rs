@@ -78,7 +78,7 @@ impl Adapter {
         publish.clear();
         match publish.merge(message.payload) {
             Ok(()) => self.accept(&mut publish, to, message, io),
-            Err(_) => self.refuse_publish(to, String::new(), INVALID),
+            Err(_) => self.reject_publish(to, String::new(), INVALID),
         }
         if message.payload.len() <= REUSED_BYTES_MAX {
             self.publishes.last = publish;
@@ -106,13 +106,13 @@ impl Adapter {
             || publish.reply.contains(['\r', '\n'])
             || !(self.clients).knows(&publish.connection_id, &publish.client_id)
         {
-            return self.refuse_publish(to, guid, INVALID);
+            return self.reject_publish(to, guid, INVALID);
         }
         if self.publishes.bytes > WAITING_BYTES_MAX {
-            return self.refuse_publish(to, guid, &STREAM_TOO_MANY_REQUESTS.description);
+            return self.reject_publish(to, guid, &STREAM_TOO_MANY_REQUESTS.description);
         }
         if known.is_none() && self.channels.are_at(self.options.max_channels) {
-            return self.refuse_publish(to, guid, TOO_MANY_CHANNELS);
+            return self.reject_publish(to, guid, TOO_MANY_CHANNELS);
         }
         self.counts.in_msgs += 1;
         self.counts.in_bytes += message.payload.len() as u64;
@@ -180,13 +180,13 @@ impl Adapter {
             return false;
         }
         if channel.is_open() && channel.subject.0.is_empty() {
-            self.refuse_unsent(number, Now::NEVER, NO_SUBJECTS);
+            self.reject_unsent(number, Now::NEVER, NO_SUBJECTS);
             return false;
         }
         if !self.is_heard(number, io) {
             let before = self.time.now.since(Now::ZERO).saturating_sub(PATIENCE);
             let error = &CLUSTER_NOT_AVAILABLE.description;
-            self.refuse_unsent(number, Now::from_duration(before), error);
+            self.reject_unsent(number, Now::from_duration(before), error);
             return true;
         }
         let slice = io.log.slice();
@@ -208,17 +208,17 @@ impl Adapter {
     }
 
     /// Rejects a channel's waiting publishes that arrived before `before`.
-    pub(super) fn refuse_unsent(&mut self, number: u64, before: Now, error: &str) {
+    pub(super) fn reject_unsent(&mut self, number: u64, before: Now, error: &str) {
         let all = &mut self.channels.get_mut(number).unsent;
         let old = all.partition_point(|it| it.receipt.came_at < before);
         for unsent in all.drain(..old).collect::<Vec<_>>() {
             self.publishes.bytes -= unsent.receipt.bytes;
-            self.refuse_publish(unsent.receipt.to, unsent.receipt.guid, error);
+            self.reject_publish(unsent.receipt.to, unsent.receipt.guid, error);
         }
     }
 
     /// Forwards a stream's ack or error to the publisher.
-    pub(super) fn take_stored(&mut self, number: u64, answer: &Publication<'_>) {
+    pub(super) fn handle_publish_ack(&mut self, number: u64, answer: &Publication<'_>) {
         let error = if answer.payload.starts_with(br#"{"stream":"#) {
             String::new()
         } else {
@@ -255,7 +255,7 @@ impl Adapter {
         }
     }
 
-    fn refuse_publish(&mut self, to: Vec<u8>, guid: String, error: &str) {
+    fn reject_publish(&mut self, to: Vec<u8>, guid: String, error: &str) {
         self.count_failure(Failed::Publish, error);
         let error = error.to_owned();
         self.answer(to, &PublishAck { guid, error });

@@ -109,11 +109,11 @@ impl Adapter {
         io.log.meter.count(price::SESSION);
         let reply = self.reply_of(message);
         let Ok(request) = SubscriptionRequest::decode(message.payload) else {
-            return self.refuse_subscription(reply, INVALID_REQUEST);
+            return self.reject_subscription(reply, INVALID_REQUEST);
         };
         let (client, terms) = match self.check(&request, io) {
             Ok(checked) => checked,
-            Err(error) => return self.refuse_subscription(reply, error),
+            Err(error) => return self.reject_subscription(reply, error),
         };
         let member = self.random.next_u64();
         let group = self.add_member(member, client, terms, None);
@@ -168,7 +168,7 @@ impl Adapter {
         Ok((client, terms))
     }
 
-    pub(super) fn refuse_subscription(&mut self, to: Vec<u8>, error: &str) {
+    pub(super) fn reject_subscription(&mut self, to: Vec<u8>, error: &str) {
         self.count_failure(Failed::Subscription, error);
         self.send(to, refusal(error));
     }
@@ -242,7 +242,7 @@ impl Adapter {
                 let close_reply = self.begin_close_reply(reply, 1);
                 self.leave(member, is_for_good, close_reply);
             }
-            Err(error) => self.refuse_subscription(reply, error),
+            Err(error) => self.reject_subscription(reply, error),
         }
     }
 
@@ -313,7 +313,7 @@ impl Adapter {
         }
         self.end_idle_flow(number);
         if !deletes {
-            self.tell_consumer(number, Bulk::Again, &messages);
+            self.send_bulk_acks(number, Bulk::Again, &messages);
         }
         looked_at
     }

@@ -189,7 +189,7 @@ impl Windows {
     }
 
     /// Checks which absent members are back.
-    pub(super) fn look_for_absent(&mut self, mut listens: impl FnMut(&[u8]) -> bool) {
+    pub(super) fn poll_absent(&mut self, mut listens: impl FnMut(&[u8]) -> bool) {
         let back = self.absent.iter().copied();
         let back = back.filter(|id| listens(self.members[id].terms.inbox.as_bytes()));
         for id in back.collect::<Vec<_>>() {
@@ -332,7 +332,7 @@ mod tests {
                     }
                     1 => _ = windows.settle(number),
                     2 => _ = windows.expire(2, |at| now.since(at).as_secs() > number),
-                    3 => windows.look_for_absent(|_| true),
+                    3 => windows.poll_absent(|_| true),
                     4 if number == 1 => windows.clear(),
                     _ => windows.hold(number, 0, Vec::new(), now),
                 }

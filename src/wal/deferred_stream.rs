@@ -15,7 +15,7 @@
 use crate::early_log::EarlyLog;
 use crate::file_ring::RETRY_AFTER;
 use crate::format::Batch;
-use crate::output_queue::{OutputQueue, Purpose};
+use crate::output_queue::{ChorePurpose, OutputQueue};
 use crate::outputs::{Chore, Output};
 use crate::stream_write_buffer::{End, StreamWriteBuffer, bytes_of, write_in};
 use std::collections::BTreeMap;
@@ -384,7 +384,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
             batch.is_some_and(|it| it <= view.durable) || view.fault.is_some()
         };
         if let Some((chore, _)) = self.held_write.take_if(is_due) {
-            outputs.chore(Purpose::Append(self.directory.number), chore);
+            outputs.chore(ChorePurpose::Append(self.directory.number), chore);
         }
     }
 

@@ -21,7 +21,7 @@
 use crate::file_name::FileName;
 use crate::file_ring::RETRY_AFTER;
 use crate::format::{Batch, EMPTY_BATCH_BYTES, Head, Key, Marks, RECORD_BYTES_MAX, early_id};
-use crate::output_queue::{OutputQueue, Purpose};
+use crate::output_queue::{ChorePurpose, OutputQueue};
 use crate::outputs::{Chore, Output, Write};
 use crate::settings::Settings;
 use crate::unflushed::Unflushed;
@@ -309,7 +309,7 @@ impl EarlyLog {
         };
         if let Some((purpose, chore)) = next {
             self.has_chore_out = true;
-            outputs.chore(Purpose::Early(purpose), chore);
+            outputs.chore(ChorePurpose::Early(purpose), chore);
         }
     }
 

@@ -16,7 +16,7 @@
 //! - An erasure *taints* all files that have been written. It is complete when no file is tainted.
 
 use crate::file_name::{FileName, SLOTS};
-use crate::output_queue::{OutputQueue, Purpose};
+use crate::output_queue::{ChorePurpose, OutputQueue};
 use crate::outputs::{BLOCK, Chore};
 use crate::settings::Settings;
 use std::collections::VecDeque;
@@ -101,7 +101,7 @@ struct File {
 
 /// The parts of the WAL's state that file management depends on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Demand {
+pub(crate) struct FileDemand {
     /// The bytes needed to rewrite all live data.
     pub(crate) live: u64,
     /// There is something to write, or soon will be.
@@ -340,7 +340,7 @@ impl FileRing {
 
     /// Returns the batch before which everything should be retired now, and whether that is too
     /// urgent to wait for the owners.
-    pub(crate) fn to_retire(&self, demand: Demand) -> Option<(u64, bool)> {
+    pub(crate) fn to_retire(&self, demand: FileDemand) -> Option<(u64, bool)> {
         let head = self.used.back()?;
         let before_head = self.used.len() - 1;
         let last = |is_due: &dyn Fn(&File) -> bool| {
@@ -384,7 +384,12 @@ impl FileRing {
     }
 
     /// Submits the chores that are due.
-    pub(crate) fn maintain<O>(&mut self, demand: Demand, now: Now, outputs: &mut OutputQueue<O>) {
+    pub(crate) fn maintain<O>(
+        &mut self,
+        demand: FileDemand,
+        now: Now,
+        outputs: &mut OutputQueue<O>,
+    ) {
         self.retry_at = Now::NEVER;
         if self.shrink_at <= now {
             // If rewriting all live data filled a file, the files would grow again immediately.
@@ -406,14 +411,14 @@ impl FileRing {
             file.is_busy = true;
             let bytes = file.written;
             let file = file.name;
-            outputs.chore(Purpose::Zero(file), Chore::Zero { file, bytes });
+            outputs.chore(ChorePurpose::Zero(file), Chore::Zero { file, bytes });
         }
         let named = self.announced | self.announcing;
         for file in &mut self.leaving {
             if file.retry_at > now {
                 self.retry_at = self.retry_at.min(file.retry_at);
             } else if named & file.bit() == 0 && !std::mem::replace(&mut file.is_busy, true) {
-                outputs.chore(Purpose::Remove(file.name), Chore::Remove(file.name));
+                outputs.chore(ChorePurpose::Remove(file.name), Chore::Remove(file.name));
             }
         }
         if self.making.is_none() && !demand.is_closing && self.wants_file(demand) {
@@ -425,7 +430,7 @@ impl FileRing {
     }
 
     /// Schedules the removal of files that are not needed.
-    fn drop_surplus(&mut self, demand: Demand) {
+    fn drop_surplus(&mut self, demand: FileDemand) {
         if demand.is_closing {
             let idle = self.spares.extract_if(.., |file| !file.is_busy);
             self.leaving.extend(idle);
@@ -452,7 +457,7 @@ impl FileRing {
         }
     }
 
-    fn wants_file(&self, demand: Demand) -> bool {
+    fn wants_file(&self, demand: FileDemand) -> bool {
         if self.used.is_empty() && !demand.wants_files {
             return false;
         }
@@ -475,7 +480,13 @@ impl FileRing {
         }
     }
 
-    fn make<O>(&mut self, mut bytes: u64, demand: Demand, now: Now, outputs: &mut OutputQueue<O>) {
+    fn make<O>(
+        &mut self,
+        mut bytes: u64,
+        demand: FileDemand,
+        now: Now,
+        outputs: &mut OutputQueue<O>,
+    ) {
         let is_urgent = demand.is_blocked || self.is_erasing() && !self.can_rotate();
         let is_needed = is_urgent || demand.live > 0 && !self.can_rotate();
         if is_needed && self.unmade.is_some() {
@@ -507,7 +518,7 @@ impl FileRing {
         self.making = Some(file);
         let is_prewritten = self.batch_bytes < LARGE_BATCH_BYTES;
         outputs.chore(
-            Purpose::Make(file),
+            ChorePurpose::Make(file),
             Chore::Make {
                 file,
                 is_needed,

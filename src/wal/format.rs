@@ -181,7 +181,7 @@ pub(crate) struct Batch {
 
 /// A batch that was read with a valid checksum.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct ParsedBatch {
     pub(crate) head: Head,
     body: Vec<u8>,
     is_encrypted: bool,
@@ -364,7 +364,7 @@ pub(crate) fn number_at(bytes: &[u8], wal: u64) -> Option<u64> {
 impl EndBlock {
     /// Parses an end block of this WAL at the start of `bytes`.
     pub(crate) fn at(bytes: &[u8], wal: u64) -> Option<EndBlock> {
-        let found = Found::at(bytes, end_id(wal))?;
+        let found = ParsedBatch::at(bytes, end_id(wal))?;
         Some(EndBlock {
             number: found.head.number,
             stamp: found.head.stamp,
@@ -380,9 +380,9 @@ fn fixed<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
     Some(*first)
 }
 
-impl Found {
+impl ParsedBatch {
     /// Parses a batch of this WAL at the start of `bytes`.
-    pub(crate) fn at(bytes: &[u8], wal: u64) -> Option<Found> {
+    pub(crate) fn at(bytes: &[u8], wal: u64) -> Option<ParsedBatch> {
         let mut rest = bytes.strip_prefix(&MAGIC)?;
         rest = rest.strip_prefix(&wal.to_le_bytes())?;
         let crc = u32::from_le_bytes(fixed(&mut rest)?);
@@ -392,7 +392,7 @@ impl Found {
             [number()?, number()?, number()?, number()?, number()?];
         let body = rest.get(..length)?;
         let is_valid = crc == crc32c::crc32c(&bytes[CHECKED_FROM..HEAD_BYTES + length]);
-        (is_valid && oldest <= number && number < u64::MAX).then(|| Found {
+        (is_valid && oldest <= number && number < u64::MAX).then(|| ParsedBatch {
             head: Head {
                 number,
                 oldest,

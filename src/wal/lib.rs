@@ -54,7 +54,7 @@ pub use deferred_stream::DEFERRED_MESSAGES_MAX;
 pub use early_log::USUAL_HALF_BYTES as EARLY_LOG_USUAL_HALF_BYTES;
 pub use file_name::{DIRECTORY, FileName};
 pub use format::BLANK_FILE_HEAD;
-pub use outputs::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};
+pub use outputs::{BLOCK, Chore, ChoreId, MemberEvent, Note, Output, Write, eligible};
 pub use raft_update::{Change, Entry, Member, Receipt, State, Suspicion, Update};
 pub use replay::{ANCHOR_BYTES, Anchor, Damage, Extent, Inheritance, Reader, Replay, WrongKey};
 pub use settings::{Cipher, Figures, Settings};

@@ -11,7 +11,7 @@ use crate::early_log::EarlyLog;
 use crate::format::{Batch, Key};
 use crate::member_log::MemberLog;
 use crate::output_queue::OutputQueue;
-use crate::outputs::{News, Note, Output};
+use crate::outputs::{MemberEvent, Note, Output};
 use crate::raft_update::{Change, Member, Receipt, Update};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -109,15 +109,15 @@ impl<O: Copy> MemberSlot<O> {
         urgent.push_back(stream);
     }
 
-    fn tell(&self, stream: u64, news: News, outputs: &mut OutputQueue<O>) {
+    fn tell(&self, stream: u64, news: MemberEvent, outputs: &mut OutputQueue<O>) {
         if let Some(owner) = self.owner {
-            outputs.push(Output::News(owner, stream, news));
+            outputs.push(Output::MemberEvent(owner, stream, news));
         }
     }
 
-    fn tell_fault(&mut self, stream: u64, error: FileError, outputs: &mut OutputQueue<O>) {
+    fn report_write_error(&mut self, stream: u64, error: FileError, outputs: &mut OutputQueue<O>) {
         if !std::mem::replace(&mut self.knows_fault, true) {
-            self.tell(stream, News::Fault(error), outputs);
+            self.tell(stream, MemberEvent::Fault(error), outputs);
         }
     }
 }
@@ -186,7 +186,7 @@ impl<O: Copy> MemberTable<O> {
                 && let Some(number) = slot.early_update.take()
                 && slot.awaited_stamp.is_none()
             {
-                slot.tell(key.stream, News::Written { number }, outputs);
+                slot.tell(key.stream, MemberEvent::Written { number }, outputs);
             }
         }
     }
@@ -288,7 +288,7 @@ impl<O: Copy> MemberTable<O> {
         }
         slot.enqueue(stream, &mut self.queue);
         if let Some(error) = fault {
-            slot.tell_fault(stream, error, outputs);
+            slot.report_write_error(stream, error, outputs);
         }
     }
 
@@ -390,7 +390,11 @@ impl<O: Copy> MemberTable<O> {
                 let stamp = sent.stamp;
                 let receipt = Receipt { shard, stamp };
                 slot.knows_fault = false;
-                slot.tell(sent.stream, News::Durable { number, receipt }, outputs);
+                slot.tell(
+                    sent.stream,
+                    MemberEvent::Durable { number, receipt },
+                    outputs,
+                );
             }
             for (shard, note) in sent.notes {
                 outputs.push(Output::Note(shard, note));
@@ -403,13 +407,13 @@ impl<O: Copy> MemberTable<O> {
     }
 
     /// Reports a write error to the owners with pending updates.
-    pub(crate) fn tell_fault(&mut self, error: FileError, outputs: &mut OutputQueue<O>) {
+    pub(crate) fn report_write_error(&mut self, error: FileError, outputs: &mut OutputQueue<O>) {
         let sent = self.sent.iter().map(|it| (it.stream, it.number.is_some()));
         let queued = self.urgent.iter().chain(&self.queue).map(|it| (*it, false));
         for (stream, is_sent) in sent.chain(queued) {
             let waits = |slot: &&mut MemberSlot<O>| is_sent || slot.number.is_some();
             if let Some(slot) = self.all.get_mut(&stream).filter(waits) {
-                slot.tell_fault(stream, error, outputs);
+                slot.report_write_error(stream, error, outputs);
             }
         }
     }
@@ -437,7 +441,7 @@ impl<O: Copy> MemberTable<O> {
             with_entries += usize::from(has_entries);
             if has_entries && slot.asked_before != batch {
                 slot.asked_before = batch;
-                slot.tell(stream, News::Store, outputs);
+                slot.tell(stream, MemberEvent::Store, outputs);
             }
             if is_urgent || !has_entries || slot.owner.is_none() {
                 slot.leave_before(stream, batch, &mut self.urgent);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// The purpose of a chore in flight.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Purpose {
+pub(crate) enum ChorePurpose {
     Make(FileName),
     Zero(FileName),
     Remove(FileName),
@@ -20,7 +20,7 @@ pub(crate) enum Purpose {
 #[derive(Debug)]
 pub(crate) struct OutputQueue<O> {
     pub(crate) due: Vec<Output<O>>,
-    pub(crate) chores: BTreeMap<ChoreId, Purpose>,
+    pub(crate) chores: BTreeMap<ChoreId, ChorePurpose>,
     last_chore: u64,
 }
 
@@ -37,7 +37,7 @@ impl<O> OutputQueue<O> {
         self.due.push(output);
     }
 
-    pub(crate) fn chore(&mut self, purpose: Purpose, chore: Chore) {
+    pub(crate) fn chore(&mut self, purpose: ChorePurpose, chore: Chore) {
         self.last_chore += 1;
         let id = ChoreId(self.last_chore);
         self.chores.insert(id, purpose);

@@ -27,7 +27,7 @@ pub enum Output<O> {
     /// may complete in any order.
     Chore(ChoreId, Chore),
     /// Notify the owner of this stream's member. Drop the event if the owner is gone.
-    News(O, u64, News),
+    MemberEvent(O, u64, MemberEvent),
     /// Pass this to [`crate::Wal::hear`] on another shard.
     Note(ShardId, Note),
     /// The stream passed to [`crate::Wal::leave`] may now move.
@@ -36,10 +36,11 @@ pub enum Output<O> {
 
 /// An event about a member, for its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum MemberEvent {
     /// The updates up to `number` are durable. This also ends any earlier `Fault`.
     Durable { number: u64, receipt: Receipt },
-    /// The updates up to `number` will survive a crash of the process. [`News::Durable`] follows.
+    /// The updates up to `number` will survive a crash of the process. [`MemberEvent::Durable`]
+    /// follows.
     Written { number: u64 },
     /// Updates are blocked because the WAL cannot write. It retries automatically.
     Fault(FileError),

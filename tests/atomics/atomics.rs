@@ -100,13 +100,13 @@ fn a_parcel_whose_effect_is_visible_is_owed_or_on_its_lane() {
 #[test]
 fn a_shard_with_sessions_sees_a_parcel_or_is_woken() {
     model(|it| {
-        it.state.fall_asleep(true);
+        it.state.prepare_to_sleep(true);
         it.state.wake_up();
         let sender = spawn(it, |it| {
             it.queues[0].push();
             it.state.claim_waking(Fenced::pass(), true)
         });
-        it.state.fall_asleep(false);
+        it.state.prepare_to_sleep(false);
         assert!(it.queues[0].has_item() | sender.join().expect("no panic"));
     });
 }
@@ -117,7 +117,7 @@ fn an_unused_shard_sees_its_mail_or_is_woken() {
         let sender = spawn(it, |it| {
             it.state.claim_waking(it.state.announce_mail(), false)
         });
-        it.state.fall_asleep(true);
+        it.state.prepare_to_sleep(true);
         assert!(it.state.has_mail() | sender.join().expect("no panic"));
     });
 }

@@ -13,7 +13,7 @@ use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
 use trunkline::config::cluster::Compression;
 use trunkline::lanes;
-use trunkline::links::{EdgeFacts, Link, LinkFacts, Share};
+use trunkline::links::{EdgeInfo, Link, LinkInfo, Share};
 use trunkline::protocol::info::ServerInfo;
 use trunkline::protocol::route::RouteOp;
 use trunkline::protocol::route::parser::{RouteLimits, RouteStep, parse_as};
@@ -87,11 +87,11 @@ impl Server {
     pub fn link(
         &mut self,
         share: Share,
-        edge: Option<EdgeFacts>,
+        edge: Option<EdgeInfo>,
         is_trunkline: bool,
     ) -> ConnectionId {
         self.links_made += 1;
-        self.shard.adopt_link(LinkFacts {
+        self.shard.adopt_link(LinkInfo {
             link: Link {
                 number: ClientNumber(u64::MAX - self.links_made),
                 shard: ShardId(0),
@@ -158,7 +158,7 @@ impl Server {
             };
             match op {
                 RouteOp::Messages { uniform, .. } => subjects.push(uniform.first.subject.to_vec()),
-                RouteOp::LooseMessage { message, .. } => subjects.push(message.subject.to_vec()),
+                RouteOp::NonCanonicalMessage { message, .. } => subjects.push(message.subject.to_vec()),
                 _ => {}
             }
             rest = &rest[len..];

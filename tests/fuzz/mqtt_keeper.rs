@@ -10,7 +10,7 @@ use trunkline::jetstream::stream::service::ServiceLog;
 use trunkline::log::Log;
 use trunkline::mqtt::channel::{Channel, Frame, Kind};
 use trunkline::mqtt::records::{
-    Added, Briefing, Claim, Content, News, Note, Notice, Record, Request, SessionSettings, Sibling,
+    Added, AgentUpdate, Claim, Content, ConnectionEvent, Note, Notice, Record, Request, SessionSettings, Sibling,
     Subscription, Will, packed,
 };
 use trunkline::mqtt::{Io, SessionStore, is_readable};
@@ -33,7 +33,7 @@ pub fn read_records(bytes: &[u8]) {
             }
         )*};
     }
-    comes_back!(Request, News, Briefing, Notice, Note, Sibling);
+    comes_back!(Request, ConnectionEvent, AgentUpdate, Notice, Note, Sibling);
     let mut log = Log::in_memory(1, 1);
     log.put_state(b".mqtt1", bytes);
     let mut pair = Pair::new(log);
@@ -104,9 +104,9 @@ impl Pair {
             {
                 let mut input = channel.lend_input();
                 while let Some(mut record) = input.next_record() {
-                    let is_read = match News::read(&mut { record }) {
-                        Some(_) => News::read(&mut record).is_some(),
-                        None => Briefing::read(&mut record).is_some(),
+                    let is_read = match ConnectionEvent::read(&mut { record }) {
+                        Some(_) => ConnectionEvent::read(&mut record).is_some(),
+                        None => AgentUpdate::read(&mut record).is_some(),
                     };
                     assert!(is_read && record.is_empty());
                 }

@@ -31,7 +31,7 @@ pub(super) struct Client {
     heard: VecDeque<Message>,
     /// nats-server refuses requests for a moment after it has answered a change, so its clients
     /// always repeat them.
-    pub(super) is_of_nats_server: bool,
+    pub(super) is_nats_server_store: bool,
 }
 
 impl Client {
@@ -59,12 +59,12 @@ impl Client {
             inbox,
             requests: 0,
             heard: VecDeque::new(),
-            is_of_nats_server: false,
+            is_nats_server_store: false,
         })
     }
 
     pub(super) fn repeats(&self) -> bool {
-        self.is_of_nats_server || Repeats::are_allowed()
+        self.is_nats_server_store || Repeats::are_allowed()
     }
 
     /// How long a request waits for its answer: briefly only if it may be repeated.
@@ -181,7 +181,7 @@ impl Client {
     /// [`Self::api`] that panics on an error.
     #[track_caller]
     pub(super) fn must(&mut self, request: &str, body: Value) -> Value {
-        if self.is_of_nats_server {
+        if self.is_nats_server_store {
             return self.insist(request, body);
         }
         let answer = self.until(request, body.clone(), |answer| !is_passing(answer));

@@ -17,7 +17,7 @@ impl Member {
     pub(super) fn login(&self, login: Value) -> Client {
         let mut client =
             Client::connect(self.address(), login, PATIENCE).expect("the server takes clients");
-        client.is_of_nats_server = !self.launch.is_trunkline();
+        client.is_nats_server_store = !self.launch.is_trunkline();
         client
     }
 

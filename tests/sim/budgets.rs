@@ -8,7 +8,8 @@ use trunkline::base::budget::price;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::limits::{
-    DEEP_FROM, DEEP_TOKENS_MAX, DRAIN_STEPS, HELPING_STEPS, INGEST_STEPS, PAUSE_LONG, TWINS_MAX,
+    DEEP_FROM, DEEP_TOKENS_MAX, DRAIN_STEPS, IDENTICAL_SUBSCRIPTIONS_MAX, INGEST_STEPS, PAUSE_LONG,
+    TIME_SLICE_STEPS,
 };
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
@@ -194,7 +195,7 @@ fn slow_consumers_of_one_message_are_closed_a_few_at_a_time() {
     }
     let publisher = join(&mut shard, 1000);
     let says = format!("PUB a 2000\r\n{:2000}\r\n", "");
-    say_in_steps(&mut shard, publisher, says.as_bytes(), HELPING_STEPS);
+    say_in_steps(&mut shard, publisher, says.as_bytes(), TIME_SLICE_STEPS);
     let mut closed = 0;
     loop {
         let is_close = |effect: &Effect| matches!(effect, Effect::Close(..));
@@ -204,7 +205,7 @@ fn slow_consumers_of_one_message_are_closed_a_few_at_a_time() {
         if !shard.has_chores() {
             break;
         }
-        shard.grant(HELPING_STEPS);
+        shard.grant(TIME_SLICE_STEPS);
         shard.run_chores();
     }
     assert_eq!(closed, CLIENTS);
@@ -230,7 +231,7 @@ fn a_bystander_does_not_wait_for_messages_of_another_shard_to_many_subscriptions
     let mut taken = 0;
     for _ in 0..10 {
         for _ in 0..100 {
-            there.grant(HELPING_STEPS);
+            there.grant(TIME_SLICE_STEPS);
             if !there.is_congested() {
                 taken += there.receive(publisher, &says[taken..]);
             }
@@ -316,10 +317,10 @@ fn a_turn_has_one_event_of_a_trace_for_many_subscribers() {
     let message = format!("HPUB x {0} {0}\r\n{block}\r\n", block.len());
     // The second event finds its subscribers in the cache.
     for _ in 0..2 {
-        shard.grant(HELPING_STEPS);
+        shard.grant(TIME_SLICE_STEPS);
         let taken = shard.receive(publisher, message.repeat(3).as_bytes());
         assert_eq!(taken, message.len());
-        let used = shard.budget().used_of(HELPING_STEPS);
+        let used = shard.budget().used_of(TIME_SLICE_STEPS);
         assert!(used >= u64::from(INGEST_STEPS), "{used} steps");
         assert!(heard(&mut shard, listener).starts_with(b"MSG t "));
     }
@@ -334,13 +335,13 @@ fn the_price_of_a_deep_wildcard_depends_on_its_tokens() {
         .collect();
     let mut shard = shard();
     let id = join(&mut shard, 1);
-    let times = say_in_steps(&mut shard, id, wishes.as_bytes(), HELPING_STEPS);
+    let times = say_in_steps(&mut shard, id, wishes.as_bytes(), TIME_SLICE_STEPS);
     assert_eq!(times, COUNT, "each is more than a helping");
     let mut slices = 1;
-    shard.grant(HELPING_STEPS);
+    shard.grant(TIME_SLICE_STEPS);
     shard.hang_up(id, CloseReason::ClientClosed);
     while shard.has_chores() {
-        shard.grant(HELPING_STEPS);
+        shard.grant(TIME_SLICE_STEPS);
         shard.run_chores();
         slices += 1;
     }
@@ -381,7 +382,7 @@ fn a_connection_has_only_so_many_tokens_in_deep_wildcards() {
 fn a_connection_has_a_limit_of_equal_subscriptions() {
     let mut shard = shard();
     let id = join(&mut shard, 1);
-    let wishes: String = (0..=TWINS_MAX)
+    let wishes: String = (0..=IDENTICAL_SUBSCRIPTIONS_MAX)
         .map(|sid| format!("SUB a {sid}\r\n"))
         .collect();
     say_all(&mut shard, id, wishes.as_bytes());

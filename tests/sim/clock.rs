@@ -11,7 +11,7 @@ impl World {
     pub(crate) fn begin_turn(&mut self, index: usize) {
         let core = &mut self.cores[index];
         core.was_draining = core.shard.is_draining();
-        core.puts_off_bytes = core.shard.puts_off_bytes();
+        core.defers_input = core.shard.defers_input();
         core.turn_began = self.now;
         core.shard.set_now(self.now);
         let bytes = self.knobs.steps(&mut self.rngs.kernel);

@@ -83,7 +83,7 @@ pub(crate) struct Core {
     /// Whether this turn goes on with the drain of an earlier one.
     pub(crate) was_draining: bool,
     /// The same, or the last drain waited for a parcel that was owed.
-    pub(crate) puts_off_bytes: bool,
+    pub(crate) defers_input: bool,
     /// Whether this turn has noted messages and announcements in one step.
     pub(crate) has_noted_all: bool,
     pub(crate) connections: Vec<Connection>,
@@ -130,7 +130,7 @@ impl Core {
             next: 0,
             turn_began: Now::ZERO,
             was_draining: false,
-            puts_off_bytes: false,
+            defers_input: false,
             has_noted_all: false,
             connections: Vec::new(),
             arrivals: Vec::new(),
@@ -251,11 +251,11 @@ impl World {
         let Core {
             shard,
             connections,
-            puts_off_bytes,
+            defers_input,
             ..
         } = &mut cores[index];
         // Bytes that come during an unfinished drain wait for the next drain; here in the kernel.
-        let may_receive = !*puts_off_bytes || *mutant == Mutant::ReapWhileDraining;
+        let may_receive = !*defers_input || *mutant == Mutant::ReapWhileDraining;
         for connection in connections {
             let wire = &mut wires[connection.client];
             let fate = clients[connection.client].fate;

@@ -11,7 +11,7 @@ use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline::base::rng::Rng;
 use trunkline::base::secrets::Secrets;
 use trunkline::lanes;
-use trunkline::links::{Family, Link, LinkFacts, LinkNews, ReplicaLinkFacts};
+use trunkline::links::{Family, Link, LinkEvent, LinkInfo, ReplicaLinkInfo};
 use trunkline::log::FileError;
 use trunkline::model::ConnectionType;
 use trunkline::router::SendBatch;
@@ -24,7 +24,7 @@ use trunkline::session::settings::Settings;
 use trunkline::shard::connection_move::{MovedSession, Rest};
 use trunkline::shard::{Effect, Shard};
 use trunkline::wal::{Chore, ChoreId, Write};
-use trunkline::wire::handshake::{ClientFacts, Greeting};
+use trunkline::wire::handshake::{Greeting, HandshakeInfo};
 
 /// In the place of a socket's shard.
 const UNDER_WAY: usize = usize::MAX;
@@ -225,7 +225,7 @@ impl Host {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let id = shard.admit(number, address, ConnectionType::Mqtt);
         shard.greet(id, Greeting::PLAIN);
-        shard.open(id, ClientFacts::default());
+        shard.open(id, HandshakeInfo::default());
         let socket = self.sockets.len();
         self.plug(socket, index, id, number);
         self.sockets[socket].may_be_closed = true;
@@ -233,7 +233,7 @@ impl Host {
     }
 
     /// Takes in a link to another server.
-    pub(crate) fn adopt(&mut self, socket: usize, facts: LinkFacts) {
+    pub(crate) fn adopt(&mut self, socket: usize, facts: LinkInfo) {
         let Link { number, shard } = facts.link;
         let family = facts.kind().family();
         let id = self.shards[shard.index()].adopt_link(facts);
@@ -242,7 +242,7 @@ impl Host {
     }
 
     /// Takes in a replica link. Returns its socket.
-    pub(crate) fn adopt_replica_link(&mut self, facts: ReplicaLinkFacts) -> usize {
+    pub(crate) fn adopt_replica_link(&mut self, facts: ReplicaLinkInfo) -> usize {
         let Link { number, shard } = facts.link;
         let socket = self.sockets.len();
         let id = self.shards[shard.index()].adopt_replica_link(facts);
@@ -258,7 +258,7 @@ impl Host {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let id = shard.admit(link.number, address, ConnectionType::Leafnode);
         shard.greet(id, Greeting::PLAIN);
-        shard.open(id, ClientFacts::default());
+        shard.open(id, HandshakeInfo::default());
         self.plug(socket, link.shard.index(), id, link.number);
         self.sockets[socket].family = Some(Family::Leafs);
         self.sockets[socket].to_server.extend(connect);
@@ -413,7 +413,7 @@ impl Host {
         self.shards[index].grant_sends(SEND_BYTES);
         self.grant(index, rngs);
         let shard = &mut self.shards[index];
-        let puts_off_bytes = shard.puts_off_bytes();
+        let defers_input = shard.defers_input();
         shard.begin_drain(|| now);
         while shard.drain_next() {}
         self.grant(index, rngs);
@@ -423,7 +423,7 @@ impl Host {
         self.open_mail(index);
         // What comes during a drain is later than it.
         for client in 0..self.sockets.len() {
-            if self.sockets[client].shard == index && !puts_off_bytes {
+            if self.sockets[client].shard == index && !defers_input {
                 self.hand_in(client, now, rngs);
             }
         }
@@ -614,7 +614,7 @@ impl Host {
                 Effect::File(work) => self.files.push((index, work)),
                 Effect::WalWrite(write) => self.wal_work.push((index, WalWork::Write(write))),
                 Effect::WalChore(id, it) => self.wal_work.push((index, WalWork::Chore(id, it))),
-                Effect::Link(_, LinkNews::ReplicaLinkWanted(name, shards)) => {
+                Effect::Link(_, LinkEvent::ReplicaLinkWanted(name, shards)) => {
                     self.wanted_links.push((name, shards))
                 }
                 Effect::Drain(_)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use trunkline::auth::{Check, CheckResult, PasswordCheck};
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
-use trunkline::base::limits::UNPROVEN_BYTES_MAX;
+use trunkline::base::limits::UNAUTHENTICATED_BYTES_MAX;
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
 use trunkline::lanes;
@@ -178,7 +178,7 @@ fn a_second_password_is_compared_too() {
 #[test]
 fn a_client_cannot_fill_the_memory_meanwhile() {
     let mut room = Room::new("");
-    let piece = "x".repeat(UNPROVEN_BYTES_MAX / 4);
+    let piece = "x".repeat(UNAUTHENTICATED_BYTES_MAX / 4);
     for _ in 0..4 {
         room.say(&piece);
         assert!(room.is_open());

@@ -19,7 +19,7 @@ use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;
 use trunkline::shard::survey::{
-    Below, SurveyPage, SurveyQuery, WantedConnections, WantedSubscriptions,
+    Below, ConnectionFilter, SubscriptionFilter, SurveyPage, SurveyQuery,
 };
 
 #[global_allocator]
@@ -38,13 +38,13 @@ fn main() -> Result<(), Box<dyn Error>> {
         &shard,
         SurveyQuery::Sums { from: 0 },
     );
-    let wanted = Arc::new(WantedConnections::default());
+    let wanted = Arc::new(ConnectionFilter::default());
     let sorted = SurveyQuery::Connections { from: 0, wanted };
     report("connections to be sorted", &shard, sorted.clone());
     report_records(&shard, sorted);
     let subscriptions = SurveyQuery::Subscriptions {
         from: 0,
-        wanted: Arc::new(WantedSubscriptions::default()),
+        wanted: Arc::new(SubscriptionFilter::default()),
         skip: 0,
         take: usize::MAX,
     };

@@ -5,7 +5,7 @@ use super::choice::{Choice, Links, check_distinct, cluster_size, replicas, serve
 use super::endpoint::Endpoint;
 use super::generator::Generator;
 use super::login::Login;
-use super::output::{Place as OutputPlace, print_beside};
+use super::output::{Place as OutputPlace, print_summary};
 use super::progress::ProgressLine;
 use super::site::{Site, server_processes};
 use super::{FAILED, Failure, INTERRUPTED, failure, listing, signals};
@@ -152,7 +152,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let compared = compare(&plan, now(), &mut runner, &stop);
     runner.line.clear();
     let comparison = &compared.comparison;
-    print_beside(&text(comparison), &[&json])?;
+    print_summary(&text(comparison), &[&json])?;
     json.publish(|| Ok(serde_json::to_string_pretty(comparison)? + "\n"))?;
     let has_regressed = comparison.gate.as_ref().is_some_and(GateResult::has_failed);
     let is_stopped = stop.load(Ordering::Relaxed);

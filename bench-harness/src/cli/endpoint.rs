@@ -28,43 +28,43 @@ pub(super) struct Endpoint {
     context: Option<String>,
     /// Protocol [default: nats, or the URL's scheme]
     #[arg(long, value_name = "PROTOCOL")]
-    protocol: Option<Speech>,
+    protocol: Option<ProtocolArg>,
     #[command(flatten)]
     login: Login,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Speech {
+enum ProtocolArg {
     Nats,
     #[value(alias = "redis")]
     Resp,
     Mqtt,
 }
 
-impl Speech {
-    const SCHEMES: [(&str, Speech); 7] = [
-        ("ws", Speech::Nats),
-        ("wss", Speech::Nats),
-        ("nats", Speech::Nats),
-        ("tls", Speech::Nats),
-        ("redis", Speech::Resp),
-        ("resp", Speech::Resp),
-        ("mqtt", Speech::Mqtt),
+impl ProtocolArg {
+    const SCHEMES: [(&str, ProtocolArg); 7] = [
+        ("ws", ProtocolArg::Nats),
+        ("wss", ProtocolArg::Nats),
+        ("nats", ProtocolArg::Nats),
+        ("tls", ProtocolArg::Nats),
+        ("redis", ProtocolArg::Resp),
+        ("resp", ProtocolArg::Resp),
+        ("mqtt", ProtocolArg::Mqtt),
     ];
 
     fn port(self) -> u16 {
         match self {
-            Speech::Nats => 4222,
-            Speech::Resp => 6379,
-            Speech::Mqtt => 1883,
+            ProtocolArg::Nats => 4222,
+            ProtocolArg::Resp => 6379,
+            ProtocolArg::Mqtt => 1883,
         }
     }
 
     fn protocol(self) -> Protocol {
         match self {
-            Speech::Nats => Protocol::Nats,
-            Speech::Resp => Protocol::Resp,
-            Speech::Mqtt => Protocol::Mqtt,
+            ProtocolArg::Nats => Protocol::Nats,
+            ProtocolArg::Resp => Protocol::Resp,
+            ProtocolArg::Mqtt => Protocol::Mqtt,
         }
     }
 }
@@ -144,10 +144,10 @@ struct Url<'a> {
 }
 
 impl<'a> Url<'a> {
-    fn parse(text: &'a str, chosen: Option<Speech>) -> Result<Url<'a>, Failure> {
+    fn parse(text: &'a str, chosen: Option<ProtocolArg>) -> Result<Url<'a>, Failure> {
         if let Some(path) = text.strip_prefix("unix:") {
             return Ok(Url {
-                protocol: chosen.unwrap_or(Speech::Nats).protocol(),
+                protocol: chosen.unwrap_or(ProtocolArg::Nats).protocol(),
                 is_secure: false,
                 userinfo: None,
                 // The name to verify in the server's certificate.
@@ -158,8 +158,11 @@ impl<'a> Url<'a> {
         }
         let (scheme, rest) = text.split_once("://").unwrap_or(("nats", text));
         let scheme = scheme.to_ascii_lowercase();
-        let Some((_, spoken)) = Speech::SCHEMES.iter().find(|(name, _)| *name == scheme) else {
-            let known = Speech::SCHEMES.map(|(name, _)| name).join(", ");
+        let Some((_, spoken)) = ProtocolArg::SCHEMES
+            .iter()
+            .find(|(name, _)| *name == scheme)
+        else {
+            let known = ProtocolArg::SCHEMES.map(|(name, _)| name).join(", ");
             return Err(failure(format!(
                 "unknown URL scheme {scheme:?}; use {known}"
             )));

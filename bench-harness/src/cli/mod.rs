@@ -43,7 +43,7 @@ mod site;
 mod sweep;
 mod trial;
 
-use crate::draft::Draft;
+use crate::draft::AtomicFile;
 use crate::{micro, report};
 use clap::{Parser, Subcommand};
 use std::io::{self, Write};
@@ -51,7 +51,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 const FAILED: u8 = 1;
-const CANNOT: u8 = 2;
+const CANNOT_RUN: u8 = 2;
 const INTERRUPTED: u8 = 130;
 
 /// The `--help` footer that lists the hidden commands.
@@ -162,8 +162,8 @@ fn failure(text: impl Into<String>) -> Failure {
 }
 
 /// Opens a result file before the run, so that a bad path fails early.
-fn open_draft(path: &Path) -> Result<Draft, Failure> {
-    Draft::open(path).map_err(|error| {
+fn open_result_file(path: &Path) -> Result<AtomicFile, Failure> {
+    AtomicFile::open(path).map_err(|error| {
         failure(format!(
             "cannot write {}: {error}; nothing was run",
             path.display()
@@ -171,7 +171,7 @@ fn open_draft(path: &Path) -> Result<Draft, Failure> {
     })
 }
 
-fn publish(mut draft: Draft, content: &[u8]) -> Result<(), Failure> {
+fn publish(mut draft: AtomicFile, content: &[u8]) -> Result<(), Failure> {
     let place = draft.place().display().to_string();
     draft
         .write(content)
@@ -214,7 +214,7 @@ pub fn main() -> ExitCode {
     };
     done.unwrap_or_else(|failure| {
         eprintln!("trunkline-bench: {}", failure.text);
-        ExitCode::from(CANNOT)
+        ExitCode::from(CANNOT_RUN)
     })
 }
 

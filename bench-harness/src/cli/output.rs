@@ -1,7 +1,7 @@
 //! Result files. They are opened before the run, so that a wrong path does not waste it.
 
-use super::{Failure, failure, open_draft, print, publish};
-use crate::draft::Draft;
+use super::{Failure, failure, open_result_file, print, publish};
+use crate::draft::AtomicFile;
 use crate::latency::{Histograms, write_hgrm, write_hlog};
 use crate::record::Record;
 use crate::report::{self, Content, Input, csv};
@@ -34,20 +34,20 @@ pub(super) struct Output {
     pub(super) hlog: Option<PathBuf>,
 }
 
-pub(super) struct Drafts {
+pub(super) struct ResultFiles {
     json: Place,
     csv: Place,
     timeline: Place,
     html: Place,
-    hgrm: Option<Draft>,
-    hlog: Option<Draft>,
+    hgrm: Option<AtomicFile>,
+    hlog: Option<AtomicFile>,
 }
 
 /// The destination of a result.
 pub(super) enum Place {
     Nowhere,
     StandardOutput,
-    File(Draft),
+    File(AtomicFile),
 }
 
 impl Place {
@@ -55,7 +55,7 @@ impl Place {
         Ok(match path {
             None => Place::Nowhere,
             Some(path) if path == Path::new("-") => Place::StandardOutput,
-            Some(path) => Place::File(open_draft(path)?),
+            Some(path) => Place::File(open_result_file(path)?),
         })
     }
 
@@ -87,7 +87,7 @@ pub(super) fn check_distinct(files: &[(&str, &Option<PathBuf>)]) -> Result<(), F
 
 /// Prints the human-readable text: to standard output, or to standard error if a result is written
 /// to standard output.
-pub(super) fn print_beside(text: &str, places: &[&Place]) -> Result<(), Failure> {
+pub(super) fn print_summary(text: &str, places: &[&Place]) -> Result<(), Failure> {
     if places.iter().any(|it| matches!(it, Place::StandardOutput)) {
         eprint!("{text}");
         return Ok(());
@@ -100,8 +100,8 @@ pub(super) fn html_page(name: &str, content: Content) -> Result<String, Failure>
     Ok(report::html(&[Input { path, content }])?)
 }
 
-impl Drafts {
-    pub(super) fn open(output: &Output) -> Result<Drafts, Failure> {
+impl ResultFiles {
+    pub(super) fn open(output: &Output) -> Result<ResultFiles, Failure> {
         check_distinct(&[
             ("json", &output.json),
             ("csv", &output.csv),
@@ -110,8 +110,8 @@ impl Drafts {
             ("hgrm", &output.hgrm),
             ("hlog", &output.hlog),
         ])?;
-        let open = |path: &Option<PathBuf>| path.as_deref().map(open_draft).transpose();
-        Ok(Drafts {
+        let open = |path: &Option<PathBuf>| path.as_deref().map(open_result_file).transpose();
+        Ok(ResultFiles {
             json: Place::open(output.json.as_deref())?,
             csv: Place::open(output.csv.as_deref())?,
             timeline: Place::open(output.timeline.as_deref())?,
@@ -128,7 +128,7 @@ impl Drafts {
         record: &Record,
         histograms: Option<&Histograms>,
     ) -> Result<(), Failure> {
-        print_beside(text, &[&self.json, &self.csv, &self.timeline, &self.html])?;
+        print_summary(text, &[&self.json, &self.csv, &self.timeline, &self.html])?;
         self.json
             .publish(|| Ok(serde_json::to_string_pretty(record)? + "\n"))?;
         self.csv.publish(|| Ok(csv::table(once(record))))?;

@@ -1,7 +1,7 @@
 //! `run`: one scenario against one server or cluster. Also `merge`, which reports the combined
 //! record of several runs in the same way.
 
-use super::output::{Drafts, Output};
+use super::output::{Output, ResultFiles};
 use super::progress::ProgressLine;
 use super::setup::Setup;
 use super::{FAILED, Failure, INTERRUPTED, failure, outcome, signals};
@@ -84,7 +84,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         role: arguments.role,
         ..arguments.setup.settings()
     };
-    let drafts = Drafts::open(output)?;
+    let drafts = ResultFiles::open(output)?;
     let stop = signals::stop_flag()?;
     let site = arguments.setup.site(&scenario, &[], &stop)?;
     let mut line = ProgressLine::new(arguments.progress);
@@ -116,7 +116,7 @@ pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
     let histograms = Histograms::decode(&record.latency).map_err(failure)?;
     let is_tolerated = arguments.limits.tolerates(&record);
     let text = outcome::text(&record, histograms.as_ref(), &[], is_tolerated);
-    Drafts::open(&arguments.output)?.publish(&text, &record, histograms.as_ref())?;
+    ResultFiles::open(&arguments.output)?.publish(&text, &record, histograms.as_ref())?;
     match &record.aborted {
         Some(reason) => Err(failure(reason)),
         None => Ok(arguments.limits.judge(&record)),

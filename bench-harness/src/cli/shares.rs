@@ -5,13 +5,13 @@ use super::output::Place;
 use super::trial::{OTHER_FILES, count, time};
 use super::{FAILED, Failure, INTERRUPTED, failure, print, signals};
 use crate::compare::PAIRS_MIN;
-use crate::load::allow_files;
+use crate::load::raise_file_limit;
 use crate::record::ShareCase;
 use crate::report::quantity::counted;
 use crate::scenario::Rate;
 use crate::server::table::TRUNKLINE;
 use crate::server::{Server, Topology};
-use crate::shares::{self, Addition, BASELINE, Load, Plan};
+use crate::shares::{self, BASELINE, ExtraConfig, Load, Plan};
 use clap::ValueEnum;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -49,7 +49,7 @@ pub(super) struct Arguments {
     /// Settings for a block of the configuration, such as cluster="pool_size: {shards}"; may be
     /// repeated
     #[arg(long, value_name = "[SERVER:]BLOCK=SETTINGS")]
-    config: Vec<Addition>,
+    config: Vec<ExtraConfig>,
     /// The server to measure (see `trunkline-bench servers`)
     #[arg(long, value_name = "NAME", default_value = TRUNKLINE, visible_alias = "start")]
     first: String,
@@ -80,7 +80,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         CONNECTIONS
     };
     // Raise the limit before starting the servers, which inherit it.
-    allow_files(connections.into(), OTHER_FILES)?;
+    raise_file_limit(connections.into(), OTHER_FILES)?;
     let json = Place::open(arguments.json.as_deref())?;
     let stop = signals::stop_flag()?;
     let mut begins = |case: &ShareCase| {

@@ -2,7 +2,7 @@
 //! immediately ends the program and its servers.
 
 use super::INTERRUPTED;
-use crate::server::process::abandon_all;
+use crate::server::process::terminate_all_servers;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::fs;
@@ -25,7 +25,7 @@ pub(super) fn stop_flag() -> io::Result<Arc<AtomicBool>> {
         .spawn(move || {
             for _ in signals.forever() {
                 if flag.swap(true, Ordering::Relaxed) {
-                    abandon_all();
+                    terminate_all_servers();
                     process::exit(i32::from(INTERRUPTED));
                 }
             }

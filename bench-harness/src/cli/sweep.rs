@@ -1,6 +1,6 @@
 //! `sweep`: one scenario at rising rates, or on several shard counts.
 
-use super::output::{Place, check_distinct, html_page, print_beside};
+use super::output::{Place, check_distinct, html_page, print_summary};
 use super::progress::ProgressLine;
 use super::run::{positive_ns, positive_rate};
 use super::setup::Setup;
@@ -118,7 +118,7 @@ pub(super) fn run(mut arguments: Arguments) -> Result<ExitCode, Failure> {
         highest_per_s: sweep::highest(&points),
         points,
     };
-    print_beside(&text(&sweep), &[&json, &html])?;
+    print_summary(&text(&sweep), &[&json, &html])?;
     json.publish(|| Ok(serde_json::to_string_pretty(&sweep)? + "\n"))?;
     html.publish(|| {
         html_page(

@@ -5,7 +5,7 @@ use super::choice::{Choice, Links, cluster_size, replicas};
 use super::output::Place;
 use super::{Failure, INTERRUPTED, failure, print, signals};
 use crate::compare::PAIRS_MIN;
-use crate::load::{Protocol, allow_files};
+use crate::load::{Protocol, raise_file_limit};
 use crate::scenario::mqtt::Version;
 use crate::scenario::quantity::{Count, Seconds, Written};
 use crate::server::Topology;
@@ -293,7 +293,7 @@ pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
     }
     if matches!(trial, MqttTrial::Idle | MqttTrial::Sessions) {
         // Raise the limit before starting the servers, which inherit it.
-        allow_files(count.into(), OTHER_FILES)?;
+        raise_file_limit(count.into(), OTHER_FILES)?;
     }
     let trial: &dyn Trial = match trial {
         MqttTrial::Idle => &IdleDevices {

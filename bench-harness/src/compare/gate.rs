@@ -15,7 +15,7 @@
 use super::ratios::each_round;
 use super::statistics::{Estimate, REPORTED};
 use crate::record::{Case, Finding, Outcome, Round, Spread};
-use crate::report::difference::{COUNTS, CPU_PER_MESSAGE, Difference, Figure, THROUGHPUT};
+use crate::report::difference::{COUNTS, CPU_PER_MESSAGE, Difference, Metric, THROUGHPUT};
 
 const REGRESSED_CONFIDENCE: f64 = 0.9999;
 const WITHIN_CONFIDENCE: f64 = 0.95;
@@ -57,7 +57,7 @@ impl Gate {
             let judged = self.judge_figures(&case.rounds, first, other, true);
             let worst = judged.iter().map(|(_, outcome)| *outcome).max();
             outcome = worst.unwrap_or(Outcome::Unknown);
-            let is_cause = |it: &&(&Figure, Outcome)| it.1 == outcome && outcome != Outcome::Passed;
+            let is_cause = |it: &&(&Metric, Outcome)| it.1 == outcome && outcome != Outcome::Passed;
             for (figure, _) in judged.iter().filter(is_cause) {
                 let difference = figure.difference(ratios);
                 let words = difference.as_ref().map(Difference::with_interval);
@@ -81,7 +81,7 @@ impl Gate {
         first: &str,
         other: &str,
         is_last: bool,
-    ) -> Vec<(&'static Figure, Outcome)> {
+    ) -> Vec<(&'static Metric, Outcome)> {
         let estimate = |figure| Estimate::of(&each_round(rounds, first, other, figure));
         let width = |estimate: Estimate| {
             let interval = estimate.interval(WITHIN_CONFIDENCE);

@@ -3,7 +3,7 @@
 
 use crate::record::{Ratios, Record, Round, Spread};
 use crate::report::difference::{
-    CONTEXT_SWITCHES, CPU_PER_MESSAGE, Figure, P50_LATENCY, P99_LATENCY, PEAK_MEMORY, SYSTEM_CALLS,
+    CONTEXT_SWITCHES, CPU_PER_MESSAGE, Metric, P50_LATENCY, P99_LATENCY, PEAK_MEMORY, SYSTEM_CALLS,
     THROUGHPUT,
 };
 
@@ -23,7 +23,7 @@ pub(crate) fn ratios(rounds: &[Round], first: &str, other: &str) -> Ratios {
 
 /// Returns a metric's ratio for each round in which both servers have it. Above 1, the first server
 /// is better.
-pub(super) fn each_round(rounds: &[Round], first: &str, other: &str, figure: &Figure) -> Vec<f64> {
+pub(super) fn each_round(rounds: &[Round], first: &str, other: &str, figure: &Metric) -> Vec<f64> {
     let ratio = |round| {
         let value = |name| (figure.value)(of(round, name)?).filter(|value| *value > 0.0);
         let ratio = value(first)? / value(other)?;

@@ -2,7 +2,7 @@
 
 use crate::columns::{Row, align, row};
 use crate::record::{Case, Comparison, Finding, Ratios, Record, Spread};
-use crate::report::difference::{Difference, FIGURES, Figure};
+use crate::report::difference::{Difference, FIGURES, Metric};
 use crate::report::quantity;
 use crate::scenario::{Exchange, Rate};
 use std::iter::once;
@@ -159,7 +159,7 @@ fn figures(case: &Case, server: &str) -> Option<Row> {
     Some(once(server.to_owned()).chain(medians).collect())
 }
 
-fn median(records: &[&Record], figure: &Figure) -> String {
+fn median(records: &[&Record], figure: &Metric) -> String {
     let each: Vec<f64> = records.iter().copied().filter_map(figure.value).collect();
     Spread::of(&each).map_or_else(
         || quantity::ABSENT.to_owned(),

@@ -4,7 +4,7 @@ use super::*;
 use crate::record::{GeneratorCost, Outcome, ServerCost, ServerIdentity, Traffic, Verdict};
 use crate::rng::Rng;
 use crate::scenario::{Exchange, Sharing};
-use crate::server::{Ability, ServerTable};
+use crate::server::{Capability, ServerTable};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Returns results from a table, and records the runs.
@@ -229,7 +229,7 @@ fn a_server_that_cannot_do_a_scenario_is_left_out_with_a_sentence() {
     plan.scenarios[0].sharing = Sharing::All;
     assert_eq!(
         plan.servers[1].lacks(&plan.scenarios[0]),
-        Some(Ability::Requests)
+        Some(Capability::Requests)
     );
 }
 

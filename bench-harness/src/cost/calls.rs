@@ -15,7 +15,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const SYSTEM_CALLS: &str = "raw_syscalls:sys_enter";
 const RECEIVES: &str = "sock:sock_recv_length";
 const SENDS: &str = "sock:sock_send_length";
@@ -88,17 +88,19 @@ impl CallCounter {
             bytes_before: None,
             bytes: None,
         };
-        counter.tell("ping").map_err(|_| counter.complaint())?;
+        counter
+            .send_command("ping")
+            .map_err(|_| counter.perf_error())?;
         Ok(counter)
     }
 
-    pub fn measuring_begins(&mut self) -> io::Result<()> {
+    pub fn on_measurement_start(&mut self) -> io::Result<()> {
         self.bytes_before = self.port.and_then(connection_bytes);
-        self.tell("enable")
+        self.send_command("enable")
     }
 
-    pub fn measuring_ends(&mut self) -> io::Result<()> {
-        self.tell("disable")?;
+    pub fn on_measurement_end(&mut self) -> io::Result<()> {
+        self.send_command("disable")?;
         self.bytes = self.port.and_then(connection_bytes);
         Ok(())
     }
@@ -125,7 +127,7 @@ impl CallCounter {
     }
 
     /// Sends a control command to `perf` and waits for its ack.
-    fn tell(&mut self, command: &str) -> io::Result<()> {
+    fn send_command(&mut self, command: &str) -> io::Result<()> {
         self.control.write_all(command.as_bytes())?;
         self.control.write_all(b"\n")?;
         let begun = Instant::now();
@@ -136,14 +138,14 @@ impl CallCounter {
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                 _ => {}
             }
-            if self.perf.try_wait()?.is_some() || begun.elapsed() > ANSWER_WITHIN {
+            if self.perf.try_wait()?.is_some() || begun.elapsed() > RESPONSE_TIMEOUT {
                 return Err(io::Error::other("`perf stat` does not answer"));
             }
             thread::sleep(Duration::from_micros(200));
         }
     }
 
-    fn complaint(&mut self) -> String {
+    fn perf_error(&mut self) -> String {
         let said = fs::read_to_string(self.directory.path().join("complaints")).unwrap_or_default();
         let first = said
             .lines()

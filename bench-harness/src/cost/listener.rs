@@ -22,7 +22,7 @@ fn listening_at_file(path: &Path) -> Option<u32> {
 }
 
 fn listening_at_port(address: SocketAddr) -> Option<u32> {
-    if !is_here(address.ip()) {
+    if !is_local_address(address.ip()) {
         return None;
     }
     let inodes: Vec<String> = ["/proc/net/tcp", "/proc/net/tcp6"]
@@ -43,7 +43,7 @@ fn listening_at_port(address: SocketAddr) -> Option<u32> {
 
 /// Whether the address is local. A remote server must not be confused with a local process that
 /// listens on the same port.
-fn is_here(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
 

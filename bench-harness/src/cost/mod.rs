@@ -22,7 +22,7 @@ use crate::record::{ServerCost, ThreadCost};
 
 /// Measures one process.
 #[derive(Debug)]
-pub struct Watch {
+pub struct ProcessMonitor {
     directory: PathBuf,
     memory_before_bytes: u64,
     /// Whether the kernel's peak RSS was reset, so that it belongs to this run.
@@ -32,15 +32,15 @@ pub struct Watch {
     ended: Option<Usage>,
 }
 
-impl Watch {
+impl ProcessMonitor {
     /// Starts monitoring `pid`. Call this before the load connects.
-    pub fn new(pid: u32) -> io::Result<Watch> {
+    pub fn new(pid: u32) -> io::Result<ProcessMonitor> {
         let directory = PathBuf::from(format!("/proc/{pid}"));
         // Fails early if the process cannot be read.
         Usage::read(&directory)?;
         let memory_before_bytes = resident_bytes(&directory)?;
         let is_peak_ours = fs::write(directory.join("clear_refs"), "5").is_ok();
-        Ok(Watch {
+        Ok(ProcessMonitor {
             directory,
             memory_before_bytes,
             is_peak_ours,
@@ -54,7 +54,7 @@ impl Watch {
         self.memory_before_bytes
     }
 
-    pub fn measuring_begins(&mut self) {
+    pub fn on_measurement_start(&mut self) {
         self.begun = Usage::read(&self.directory).ok();
     }
 
@@ -68,7 +68,7 @@ impl Watch {
         }
     }
 
-    pub fn measuring_ends(&mut self) {
+    pub fn on_measurement_end(&mut self) {
         self.ended = Usage::read(&self.directory).ok();
         self.sample();
         if self.is_peak_ours
@@ -403,12 +403,12 @@ mod tests {
 
     #[test]
     fn our_own_process_costs_something() {
-        let mut watch = Watch::new(std::process::id()).unwrap();
-        watch.measuring_begins();
+        let mut watch = ProcessMonitor::new(std::process::id()).unwrap();
+        watch.on_measurement_start();
         let grown: Vec<u8> = (0..8 << 20)
             .map(|index: u32| index.to_le_bytes()[0])
             .collect();
-        watch.measuring_ends();
+        watch.on_measurement_end();
         let cost = watch.cost(4, None).unwrap();
         let spent = cost.user_ns + cost.system_ns;
         assert!((cost.ns_per_message - spent as f64 / 4.0).abs() < 1.0);
@@ -446,6 +446,6 @@ mod tests {
     #[test]
     fn a_missing_process_is_refused() {
         // Above the maximum PID of Linux.
-        assert!(Watch::new(1 << 30).is_err());
+        assert!(ProcessMonitor::new(1 << 30).is_err());
     }
 }

@@ -104,7 +104,7 @@ impl<'a, 'b> Comparison<'a, 'b> {
 
     /// Tolerates reordering within the publisher's `window`. A cluster may drop a message and store
     /// the next one, so order is only guaranteed between messages that were not in flight together.
-    pub(crate) fn with_overtaking(self, window: usize) -> Comparison<'a, 'b> {
+    pub(crate) fn with_reorder_window(self, window: usize) -> Comparison<'a, 'b> {
         Comparison {
             overtaking: window,
             ..self
@@ -211,7 +211,7 @@ mod tests {
 
     fn verdict_with_window(ledger: &mut Ledger, stored: &[(u64, u32)], window: usize) -> Verdict {
         let mut ledgers = [ledger];
-        let mut comparison = Comparison::new(&mut ledgers).with_overtaking(window);
+        let mut comparison = Comparison::new(&mut ledgers).with_reorder_window(window);
         for (place, number) in stored {
             let mut payload = vec![b'x'; 20];
             let stamp = Stamp {

@@ -128,7 +128,7 @@ pub fn run(
     let credentials = Credentials::default();
     let cluster = Cluster::start(&plan.server, plan.replicas, &plan.cores, &credentials, stop)?;
     let mut patient = plan.server.clone();
-    patient.ready.within = Written(Seconds(ANSWER_WITHIN.as_secs_f64()));
+    patient.ready.within = Written(Seconds(RESPONSE_TIMEOUT.as_secs_f64()));
     let target = cluster.target.clone();
     let mut api = Api::open(&target)?;
     api.request(&format!("STREAM.CREATE.{STREAM}"), &config(plan.replicas))?;
@@ -199,7 +199,7 @@ impl Killer<'_> {
                 Ok(()) => self.check_quickly(),
                 Err(error) => {
                     let kills = self.report.kills;
-                    self.blame(format!("no restart after kill {kills}: {error}"));
+                    self.record_failure(format!("no restart after kill {kills}: {error}"));
                 }
             }
             if self.acknowledged() - self.compared > COMPARED_AT_ONCE {
@@ -221,11 +221,11 @@ impl Killer<'_> {
         let before = self.acknowledged();
         let begun = Instant::now();
         while self.acknowledged() == before {
-            if begun.elapsed() > ANSWER_WITHIN {
+            if begun.elapsed() > RESPONSE_TIMEOUT {
                 let after = self.report.kills;
-                return self.blame(format!(
+                return self.record_failure(format!(
                     "after kill {after}, the server acknowledged nothing for {} s",
-                    ANSWER_WITHIN.as_secs()
+                    RESPONSE_TIMEOUT.as_secs()
                 ));
             }
             thread::sleep(TICK);
@@ -315,14 +315,14 @@ impl Killer<'_> {
                     let took_ns = u64::try_from(took_ns).unwrap_or(u64::MAX);
                     self.report.ready_ns.push(took_ns);
                     if let Some(fault) = fault {
-                        self.blame(fault);
+                        self.record_failure(fault);
                     }
                     return;
                 }
                 // A server that is still recovering must not report the stream as missing: clients
                 // would create a new one.
-                Err(error) if replicas::is_gone(&error) || begun.elapsed() > ANSWER_WITHIN => {
-                    return self.blame(error.to_string());
+                Err(error) if replicas::is_gone(&error) || begun.elapsed() > RESPONSE_TIMEOUT => {
+                    return self.record_failure(error.to_string());
                 }
                 // The server may still be recovering.
                 Err(_) => thread::sleep(TICK),
@@ -371,7 +371,7 @@ impl Killer<'_> {
     fn compare(&mut self) {
         self.shared.is_paused.store(true, Relaxed);
         if let Err(error) = self.compare_paused() {
-            self.blame(error.to_string());
+            self.record_failure(error.to_string());
         }
         self.shared.is_paused.store(false, Relaxed);
     }
@@ -379,8 +379,8 @@ impl Killer<'_> {
     fn compare_paused(&mut self) -> Result<(), LoadError> {
         let begun = Instant::now();
         while !self.is_all_acknowledged() {
-            if begun.elapsed() > ANSWER_WITHIN {
-                self.blame("messages stay without an acknowledgement".to_owned());
+            if begun.elapsed() > RESPONSE_TIMEOUT {
+                self.record_failure("messages stay without an acknowledgement".to_owned());
                 break;
             }
             thread::sleep(TICK);
@@ -396,7 +396,7 @@ impl Killer<'_> {
         let publishers = 0..shared.ledgers.len();
         let mut guards: Vec<_> = publishers.map(|index| shared.ledger(index)).collect();
         let mut ledgers: Vec<&mut Ledger> = guards.iter_mut().map(|guard| &mut **guard).collect();
-        let mut comparison = Comparison::new(&mut ledgers).with_overtaking(overtaking);
+        let mut comparison = Comparison::new(&mut ledgers).with_reorder_window(overtaking);
         jetstream::read(&mut api, STREAM, &mut |stored| comparison.note(stored))?;
         let (verdict, examples) = comparison.finish();
         if examples.is_empty() {
@@ -425,8 +425,8 @@ impl Killer<'_> {
                 Ok(counts) => format!("the replicas differ: they have {counts:?} messages"),
                 Err(error) => format!("a server does not show its messages in /jsz: {error}"),
             };
-            if begun.elapsed() > ANSWER_WITHIN {
-                self.blame(fault);
+            if begun.elapsed() > RESPONSE_TIMEOUT {
+                self.record_failure(fault);
                 return Ok(());
             }
             thread::sleep(10 * TICK);
@@ -453,7 +453,7 @@ impl Killer<'_> {
         highest.max().unwrap_or(0)
     }
 
-    fn blame(&mut self, fault: String) {
+    fn record_failure(&mut self, fault: String) {
         self.report.faults.push(fault);
     }
 }
@@ -484,7 +484,7 @@ const START_US_MAX: u32 = 40_000;
 const COMPARED_AT_ONCE: u64 = 1_000_000;
 /// Timeout for the server to start or respond. Generous, for machines that are busy with other
 /// work.
-const ANSWER_WITHIN: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Request timeout in a cluster, where a request sent during an election may get no response.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(2);

@@ -45,13 +45,13 @@ impl Shared {
         let in_turn = servers.iter().cycle().skip(publisher);
         for server in in_turn.take_while(|_| !self.is_over.load(Relaxed)) {
             // An error means that the server was killed, or is not up yet.
-            let _ = self.talk(publisher, server, silence_max);
+            let _ = self.publish_on_connection(publisher, server, silence_max);
             thread::sleep(retry_after);
         }
     }
 
     /// Publishes on one connection until it breaks or stops responding.
-    fn talk(
+    fn publish_on_connection(
         &self,
         publisher: usize,
         server: &Target,
@@ -82,7 +82,7 @@ impl Shared {
                 match Answer::read(message.payload) {
                     Answer::Stored { sequence, .. } => {
                         let fault = self.ledger(publisher).acknowledge(number, sequence);
-                        self.complain(publisher, fault);
+                        self.record_ack_error(publisher, fault);
                         moved = Instant::now();
                     }
                     // The stream may not be open yet, or have no leader.
@@ -112,7 +112,7 @@ impl Shared {
         api.publish_numbered(self.subject.as_bytes(), number, Some(&id), payload);
     }
 
-    fn complain(&self, publisher: usize, fault: Option<String>) {
+    fn record_ack_error(&self, publisher: usize, fault: Option<String>) {
         if let Some(fault) = fault {
             let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
             faults.push(format!("publisher {publisher}: {fault}"));

@@ -1,6 +1,6 @@
 //! The messages between the coordinator and the load threads.
 
-use super::cost::Spent;
+use super::cost::CpuSpent;
 use super::counters::{Counters, Slice};
 use super::pacing::Clock;
 use super::publisher::Sent;
@@ -83,7 +83,7 @@ pub(super) struct ThreadResult {
     /// Why the first of the thread's connections broke.
     pub(super) disconnect: Option<String>,
     /// CPU time since the last phase began.
-    pub(super) spent: Spent,
+    pub(super) spent: CpuSpent,
     /// The fraction of time that the thread was on a CPU, up to its last delivery.
     pub(super) busy: f64,
     /// The fraction of subscription changes that were made on time.

@@ -20,7 +20,7 @@ pub(super) struct Connection<W> {
     pub(super) wire: W,
     pub(super) out: Outbox,
     /// The beginning of an incomplete frame.
-    rest: Rest,
+    rest: PartialFrame,
     peer: Address,
     pub(super) is_readable: bool,
     /// The server has shut down its side of the connection.
@@ -49,7 +49,7 @@ impl<W: Wire> Connection<W> {
             pipe: Pipe::new(socket),
             wire,
             out: Outbox::default(),
-            rest: Rest::default(),
+            rest: PartialFrame::default(),
             peer,
             is_readable: false,
             is_ending: false,
@@ -153,7 +153,7 @@ impl<W: Wire> Connection<W> {
                 };
             }
             match self.pipe.write(&self.out.bytes[self.out.written..]) {
-                Ok(written) => self.out.note_written(written),
+                Ok(written) => self.out.advance_written(written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(self.write_error(error)),
@@ -218,7 +218,7 @@ impl Outbox {
         }
     }
 
-    fn note_written(&mut self, written: usize) {
+    fn advance_written(&mut self, written: usize) {
         self.written += written;
         if self.is_empty() {
             self.bytes.clear();
@@ -231,13 +231,13 @@ impl Outbox {
 /// next read. A long one stays here and the next read appends to it, because copying it on every
 /// read would be slow.
 #[derive(Debug, Default)]
-struct Rest {
+struct PartialFrame {
     /// Only the first `filled` bytes are used.
     bytes: Vec<u8>,
     filled: usize,
 }
 
-impl Rest {
+impl PartialFrame {
     /// Returns the length of the partial frame, and the read buffer, which starts with that frame.
     fn room<'a>(&'a mut self, buffer: &'a mut [u8]) -> (usize, &'a mut [u8]) {
         if self.filled > SHORT {

@@ -9,7 +9,7 @@ use super::command::{Command, PhasePlan, Report, RunContext};
 use super::counters::Totals;
 use super::jetstream::Streams;
 use super::pacing::{Clock, duration_ns, unix_ns};
-use super::preflight::{self, allow_files};
+use super::preflight::{self, raise_file_limit};
 use super::recorder::Recorder;
 use super::summary::{Summary, seconds};
 use super::threads::{LoadThreads, tag, tag_of};
@@ -35,7 +35,7 @@ pub(super) fn run<W: Wire>(
     preflight::check_role(scenario, settings)?;
     let count = plan::thread_count(scenario, settings)?;
     cores::check(&settings.pin)?;
-    allow_files(plan::connections(scenario), 8 * u64::from(count) + 64)?;
+    raise_file_limit(plan::connections(scenario), 8 * u64::from(count) + 64)?;
     let target = &target.with_inbox_prefix(&scenario.subjects.inbox_prefix);
     let greeting = preflight::greet::<W>(target)?;
     preflight::check_payloads(scenario, target, &greeting)?;
@@ -153,13 +153,13 @@ impl Coordinator<'_> {
         self.plan = None;
         let mut failure = None;
         if waited != Waited::Stopped {
-            self.observer.measuring_begins();
+            self.observer.on_measurement_start();
             let begin_ns = self.scheduled_ns(self.measurement_offset_ns());
             match self.run_phase(Phase::Measuring, self.scenario.length, begin_ns) {
                 Ok(ended) => waited = ended,
                 Err(error) => failure = Some(error),
             }
-            self.observer.measuring_ends();
+            self.observer.on_measurement_end();
         }
         let interrupted = waited == Waited::Stopped;
         let end_ns = self.end_ns(warm_up, !interrupted && failure.is_none());

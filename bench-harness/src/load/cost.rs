@@ -17,7 +17,7 @@ pub(super) struct ThreadTime {
 
 /// The difference of two [`ThreadTime`]s.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Spent {
+pub(super) struct CpuSpent {
     pub(super) user_ns: u64,
     pub(super) system_ns: u64,
 }
@@ -36,7 +36,7 @@ impl ThreadTime {
         }
     }
 
-    pub(super) fn since(&self, earlier: &ThreadTime) -> Spent {
+    pub(super) fn since(&self, earlier: &ThreadTime) -> CpuSpent {
         let whole_ns = self.on_processor_ns - earlier.on_processor_ns;
         let user = self.user_ticks.saturating_sub(earlier.user_ticks);
         let system = self.system_ticks.saturating_sub(earlier.system_ticks);
@@ -45,14 +45,14 @@ impl ThreadTime {
             ticks => u64::try_from(u128::from(whole_ns) * u128::from(user) / u128::from(ticks))
                 .unwrap_or(whole_ns),
         };
-        Spent {
+        CpuSpent {
             user_ns,
             system_ns: whole_ns - user_ns,
         }
     }
 }
 
-impl Spent {
+impl CpuSpent {
     pub(super) fn sum_ns(&self) -> u64 {
         self.user_ns + self.system_ns
     }
@@ -82,12 +82,12 @@ mod tests {
         };
         assert_eq!(
             later.since(&earlier),
-            Spent {
+            CpuSpent {
                 user_ns: 250,
                 system_ns: 750
             }
         );
-        assert_eq!(earlier.since(&earlier), Spent::default());
+        assert_eq!(earlier.since(&earlier), CpuSpent::default());
     }
 
     #[test]

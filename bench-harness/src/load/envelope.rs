@@ -60,24 +60,24 @@ impl Envelopes {
             let header = &mut self.headers[usize::from(rng.number() & 1 == 1)];
             let ids = &mut header[HEADER_FRONT.len()..];
             for place in [0, 16, 33] {
-                spell::<4>(&mut ids[place..place + 16], rng.number());
+                encode_digits::<4>(&mut ids[place..place + 16], rng.number());
             }
             envelope.header = header;
         }
         if lot >> 32 < self.id_share {
             // The first part makes ids look random, and the other parts make them unique.
             let id = &mut self.id[ID_FRONT.len()..][..ID_LENGTH];
-            spell::<6>(&mut id[..8], lot);
-            spell::<6>(&mut id[8..11], publisher.into());
-            spell::<6>(&mut id[11..], message);
+            encode_digits::<6>(&mut id[..8], lot);
+            encode_digits::<6>(&mut id[8..11], publisher.into());
+            encode_digits::<6>(&mut id[11..], message);
             envelope.header = &self.id;
         }
         if lot & u64::from(u32::MAX) < self.reply_share {
             let front = self.reply.len() - "0000.00000000".len();
             let end = &mut self.reply[front..];
-            spell::<4>(&mut end[..4], publisher.into());
+            encode_digits::<4>(&mut end[..4], publisher.into());
             // An odd factor gives different messages different tokens.
-            spell::<6>(&mut end[5..13], message.wrapping_mul(0x9e37_79b9_7f4b));
+            encode_digits::<6>(&mut end[5..13], message.wrapping_mul(0x9e37_79b9_7f4b));
             envelope.reply = Some(&self.reply);
         }
         envelope
@@ -87,7 +87,7 @@ impl Envelopes {
 /// Writes one character for each `BITS` bits of the number. Four bits give hexadecimal digits.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "less than 64")]
-fn spell<const BITS: usize>(text: &mut [u8], number: u64) {
+fn encode_digits<const BITS: usize>(text: &mut [u8], number: u64) {
     const CHARACTERS: &[u8; 64] =
         b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ-_";
     for (place, character) in text.iter_mut().enumerate() {

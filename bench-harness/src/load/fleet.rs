@@ -220,7 +220,7 @@ fn payload(subject: &str) -> String {
 fn subject_of<'a, W: Wire>(message: &Message<'a>) -> Option<&'a str> {
     let subject = str::from_utf8(message.payload).ok()?.trim_end();
     let is_whole = message.payload.len() == PAYLOAD_BYTES;
-    (is_whole && W::spelled(subject.into()) == message.subject).then_some(subject)
+    (is_whole && W::native_subject(subject.into()) == message.subject).then_some(subject)
 }
 
 struct Device<'a> {

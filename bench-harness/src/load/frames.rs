@@ -17,11 +17,11 @@ pub(super) struct Frames {
     names: Names,
     /// The payload without a stamp.
     filler: Vec<u8>,
-    kept: Kept,
+    kept: FrameCache,
 }
 
 #[derive(Debug)]
-enum Kept {
+enum FrameCache {
     /// The concatenated operations, with each one's byte range and its payload's offset in that
     /// range.
     Publishes(Vec<u8>, Vec<(Range<usize>, usize)>),
@@ -35,7 +35,7 @@ impl Frames {
         let mut frames = Frames {
             names,
             filler: filler(longest),
-            kept: Kept::Nothing,
+            kept: FrameCache::Nothing,
         };
         let count = scenario.subjects.count;
         let is_small = |each: usize, limit: usize| (count as usize).saturating_mul(each) <= limit;
@@ -62,7 +62,7 @@ impl Frames {
             let payload = wire.publish(&mut bytes, &name, None, &self.filler);
             places.push((begin..bytes.len(), payload - begin));
         }
-        self.kept = Kept::Publishes(bytes, places);
+        self.kept = FrameCache::Publishes(bytes, places);
     }
 
     fn keep_names(&mut self, count: u32) {
@@ -73,7 +73,7 @@ impl Frames {
             self.names.write(subject, &mut bytes);
             places.push(begin..bytes.len());
         }
-        self.kept = Kept::Names(bytes, places);
+        self.kept = FrameCache::Names(bytes, places);
     }
 
     /// Appends a publish operation. Returns the offset of its payload in `out`.
@@ -95,14 +95,14 @@ impl Frames {
             }
         };
         match &self.kept {
-            Kept::Publishes(bytes, places) => {
+            FrameCache::Publishes(bytes, places) => {
                 let (place, payload) = &places[index];
                 let begin = out.len();
                 out.extend_from_slice(&bytes[place.clone()]);
                 begin + payload
             }
-            Kept::Names(bytes, places) => publish(out, &bytes[places[index].clone()]),
-            Kept::Nothing => {
+            FrameCache::Names(bytes, places) => publish(out, &bytes[places[index].clone()]),
+            FrameCache::Nothing => {
                 let mut name = Vec::with_capacity(NAME_LENGTH);
                 self.names.write(subject, &mut name);
                 publish(out, &name)

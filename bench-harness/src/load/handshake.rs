@@ -209,7 +209,7 @@ impl<W: Wire> Attempt<'_, W> {
         {
             return Ok(Stage::Connecting);
         }
-        socket.send_at_once().map_err(machine("set up a socket"))?;
+        socket.disable_nagle().map_err(machine("set up a socket"))?;
         match &target.tls {
             None => self.start_handshake(),
             Some(tls) if tls.is_first || target.is_websocket => self.start_tls(),

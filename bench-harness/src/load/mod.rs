@@ -74,7 +74,7 @@ pub(crate) use fleet::Fleet;
 pub(crate) use pacing::{Clock, Timer};
 pub use pipe::Tls;
 pub(crate) use plan::thread_count;
-pub(crate) use preflight::allow_files;
+pub(crate) use preflight::raise_file_limit;
 pub(crate) use single::SingleClient;
 pub use socket::Address;
 pub(crate) use summary::{judge_parts, traffic};
@@ -248,11 +248,11 @@ pub enum Role {
 pub trait Observer {
     /// Called after all warm-up messages are delivered, and before the first measured message is
     /// sent.
-    fn measuring_begins(&mut self);
+    fn on_measurement_start(&mut self);
     /// Called at the start of each phase, and after each interval.
     fn progress(&mut self, progress: Progress<'_>);
     /// Called when the last measured delivery has arrived, or the wait for it has timed out.
-    fn measuring_ends(&mut self);
+    fn on_measurement_end(&mut self);
 }
 
 /// The state of a run.

@@ -106,7 +106,7 @@ pub(super) fn check_payloads(
 }
 
 /// Raises the file descriptor limit to the hard limit, if it is below `connections + others`.
-pub(crate) fn allow_files(connections: u64, others: u64) -> Result<(), LoadError> {
+pub(crate) fn raise_file_limit(connections: u64, others: u64) -> Result<(), LoadError> {
     let limit = getrlimit(Resource::Nofile);
     let wanted = connections + others;
     if limit.current.is_none_or(|current| current >= wanted) {

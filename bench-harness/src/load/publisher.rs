@@ -9,7 +9,7 @@ use super::connection::Listener;
 use super::counters::Counters;
 use super::envelope::{Envelope, Envelopes};
 use super::frames::Frames;
-use super::jetstream::{Answered, Asks, Question};
+use super::jetstream::{AckSummary, InFlightPublish, PendingPublishes};
 use super::pacing::{Schedule, duration_ns};
 use super::requests::Requests;
 use crate::record::Verdict;
@@ -34,7 +34,7 @@ pub(super) struct Publisher {
     sent_of_class: Vec<u64>,
     is_stamped: bool,
     batch_bytes: usize,
-    answers: Answers,
+    answers: ResponseSource,
     unexpected: u64,
     /// `None` at saturation.
     schedule: Option<Schedule>,
@@ -55,11 +55,11 @@ pub(super) struct Publisher {
 
 /// The source of responses to the published messages.
 #[derive(Debug)]
-enum Answers {
+enum ResponseSource {
     None,
     /// A subscriber, which echoes the payload.
     Subscriber(Requests),
-    Stream(Asks),
+    Stream(PendingPublishes),
     /// An MQTT server, with QoS 1 or 2.
     Server(Window),
 }
@@ -82,23 +82,27 @@ impl Publisher {
     ) -> Publisher {
         let inbox = names.inbox(id);
         let answers = match (scenario.exchange, &scenario.jetstream) {
-            (_, Some(jetstream)) => Answers::Stream(Asks::new(id, scenario, jetstream, inbox)),
+            (_, Some(jetstream)) => {
+                ResponseSource::Stream(PendingPublishes::new(id, scenario, jetstream, inbox))
+            }
             (Exchange::Publish, None) => match scenario.mqtt {
-                Some(mqtt) if mqtt.qos > 0 => Answers::Server(Window {
+                Some(mqtt) if mqtt.qos > 0 => ResponseSource::Server(Window {
                     size: mqtt.window.into(),
                     sent: 0,
                     acknowledged: 0,
                 }),
-                _ => Answers::None,
+                _ => ResponseSource::None,
             },
             (Exchange::Request { in_flight }, None) => {
-                Answers::Subscriber(Requests::new(scenario, in_flight, inbox))
+                ResponseSource::Subscriber(Requests::new(scenario, in_flight, inbox))
             }
         };
         // A requester receives the responses of all classes.
         let classes = match answers {
-            Answers::Subscriber(_) => 1,
-            Answers::None | Answers::Stream(_) | Answers::Server(_) => subjects::classes(scenario),
+            ResponseSource::Subscriber(_) => 1,
+            ResponseSource::None | ResponseSource::Stream(_) | ResponseSource::Server(_) => {
+                subjects::classes(scenario)
+            }
         };
         // A KV get has no payload.
         let is_get = |jetstream: &JetStream| jetstream.work == Work::Get;
@@ -164,19 +168,19 @@ impl Publisher {
         self.count_late(now_ns, counters);
         let written_before_ns = now_ns.saturating_sub(self.timeout_ns);
         counters.counts.timed_out += match &mut self.answers {
-            Answers::None | Answers::Server(_) => 0,
-            Answers::Subscriber(requests) => requests.expire(now_ns, written_before_ns),
-            Answers::Stream(asks) => asks.expire(written_before_ns),
+            ResponseSource::None | ResponseSource::Server(_) => 0,
+            ResponseSource::Subscriber(requests) => requests.expire(now_ns, written_before_ns),
+            ResponseSource::Stream(asks) => asks.expire(written_before_ns),
         };
     }
 
     /// Times out all messages that wait for a reply.
     pub(super) fn abandon_in_flight(&mut self, counters: &mut Counters) {
         counters.counts.timed_out += match &mut self.answers {
-            Answers::None => 0,
-            Answers::Server(window) => window.open(),
-            Answers::Subscriber(requests) => requests.expire_all(),
-            Answers::Stream(asks) => asks.expire(u64::MAX),
+            ResponseSource::None => 0,
+            ResponseSource::Server(window) => window.open(),
+            ResponseSource::Subscriber(requests) => requests.expire_all(),
+            ResponseSource::Stream(asks) => asks.expire(u64::MAX),
         };
     }
 
@@ -201,7 +205,8 @@ impl Publisher {
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        let is_waiting = matches!(&self.answers, Answers::Server(window) if window.open() > 0);
+        let is_waiting =
+            matches!(&self.answers, ResponseSource::Server(window) if window.open() > 0);
         self.sent == self.quota && !is_waiting
     }
 
@@ -209,10 +214,10 @@ impl Publisher {
     pub(super) fn budget(&self) -> u64 {
         let due = self.due - self.sent;
         match &self.answers {
-            Answers::None => due,
-            Answers::Subscriber(requests) => due.min(requests.room()),
-            Answers::Stream(asks) => due.min(asks.room()),
-            Answers::Server(window) => due.min(window.size - window.open()),
+            ResponseSource::None => due,
+            ResponseSource::Subscriber(requests) => due.min(requests.room()),
+            ResponseSource::Stream(asks) => due.min(asks.room()),
+            ResponseSource::Server(window) => due.min(window.size - window.open()),
         }
     }
 
@@ -229,7 +234,7 @@ impl Publisher {
             self.was_blocked |= self.due > self.sent;
             return;
         }
-        self.note_lag(now_ns, counters);
+        self.record_lag(now_ns, counters);
         self.count_late(now_ns, counters);
         let mut count = 0;
         while count < budget && out.len() < self.batch_bytes {
@@ -248,9 +253,9 @@ impl Publisher {
         let length = self.sizes.next_length();
         let (class, sequence) = self.next_sequence(subject);
         let reply = match &mut self.answers {
-            Answers::None | Answers::Server(_) => None,
-            Answers::Subscriber(requests) => Some(requests.ask()),
-            Answers::Stream(asks) => Some(asks.reply()),
+            ResponseSource::None | ResponseSource::Server(_) => None,
+            ResponseSource::Subscriber(requests) => Some(requests.ask()),
+            ResponseSource::Stream(asks) => Some(asks.reply()),
         };
         let mut envelope = match &mut self.envelopes {
             Some(envelopes) => envelopes.of(self.id, class, sequence),
@@ -258,7 +263,7 @@ impl Publisher {
         };
         envelope.reply = reply.or(envelope.reply);
         let place = self.frames.append(wire, out, subject, envelope, length);
-        if let Answers::Server(window) = &mut self.answers {
+        if let ResponseSource::Server(window) = &mut self.answers {
             wire.number(&mut out[..place], window.sent);
             window.sent += 1;
         }
@@ -266,8 +271,8 @@ impl Publisher {
             Some(schedule) => schedule.intended_ns(u32::from(self.id), self.sent),
             None => now_ns,
         };
-        if let Answers::Stream(asks) = &mut self.answers {
-            asks.note(Question {
+        if let ResponseSource::Stream(asks) = &mut self.answers {
+            asks.note(InFlightPublish {
                 subject,
                 sequence,
                 payload_bytes: length,
@@ -303,7 +308,7 @@ impl Publisher {
         (class as u32, (*sent - 1) as u32)
     }
 
-    fn note_lag(&mut self, now_ns: u64, counters: &mut Counters) {
+    fn record_lag(&mut self, now_ns: u64, counters: &mut Counters) {
         if let (Some(schedule), false) = (&self.schedule, self.was_blocked) {
             let intended_ns = schedule.intended_ns(u32::from(self.id), self.sent);
             counters
@@ -322,16 +327,16 @@ impl Publisher {
             ..Verdict::default()
         };
         let answered = match self.answers {
-            Answers::None => Answered::default(),
-            Answers::Subscriber(requests) => {
+            ResponseSource::None => AckSummary::default(),
+            ResponseSource::Subscriber(requests) => {
                 crate::verification::add(&mut verdict, &requests.verdict(is_complete));
-                Answered::default()
+                AckSummary::default()
             }
-            Answers::Stream(asks) => asks.result(is_complete),
-            Answers::Server(window) => {
+            ResponseSource::Stream(asks) => asks.result(is_complete),
+            ResponseSource::Server(window) => {
                 verdict.unanswered = if is_complete { window.open() } else { 0 };
                 verdict.unexpected += window.acknowledged.saturating_sub(window.sent);
-                Answered::default()
+                AckSummary::default()
             }
         };
         crate::verification::add(&mut verdict, &answered.verdict);
@@ -351,7 +356,7 @@ pub(super) struct Sent {
     pub(super) of_class: Vec<u64>,
     pub(super) verdict: Verdict,
     /// Only filled for streams. Its verdict is included in `verdict`.
-    pub(super) answered: Answered,
+    pub(super) answered: AckSummary,
 }
 
 impl<W: Wire> Listener<W> for Publisher {
@@ -365,20 +370,20 @@ impl<W: Wire> Listener<W> for Publisher {
         _out: &mut Vec<u8>,
     ) {
         match &mut self.answers {
-            Answers::None | Answers::Server(_) => self.unexpected += 1,
-            Answers::Subscriber(requests) => {
+            ResponseSource::None | ResponseSource::Server(_) => self.unexpected += 1,
+            ResponseSource::Subscriber(requests) => {
                 requests.receive(message, now_ns, counters, self.is_stamped);
             }
-            Answers::Stream(asks) if W::PROTOCOL == Protocol::Resp => {
+            ResponseSource::Stream(asks) if W::PROTOCOL == Protocol::Resp => {
                 asks.receive_id(message.payload, now_ns, counters);
             }
-            Answers::Stream(asks) => asks.receive(message, now_ns, counters),
+            ResponseSource::Stream(asks) => asks.receive(message, now_ns, counters),
         }
     }
 
     #[inline]
     fn acknowledged(&mut self, count: u64, counters: &mut Counters) {
-        if let Answers::Server(window) = &mut self.answers {
+        if let ResponseSource::Server(window) = &mut self.answers {
             window.acknowledged += count;
             counters.counts.acknowledged += count;
         }

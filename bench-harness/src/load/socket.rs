@@ -71,7 +71,7 @@ impl Socket {
 
     /// Sets `TCP_NODELAY`, since Nagle's algorithm would delay small messages. Does nothing on a
     /// Unix socket.
-    pub(super) fn send_at_once(&self) -> io::Result<()> {
+    pub(super) fn disable_nagle(&self) -> io::Result<()> {
         match self {
             Socket::Tcp(socket) => socket.set_nodelay(true),
             Socket::Unix(_) => Ok(()),

@@ -77,7 +77,7 @@ impl Subscriber {
             class,
             group,
             verifier: scenario.verify.then(|| Verifier {
-                prefix: W::spelled(names.prefix(class)),
+                prefix: W::native_subject(names.prefix(class)),
                 subscriptions,
                 envelopes: Envelopes::new(scenario, names),
                 is_stored: scenario.jetstream.is_some(),

@@ -185,7 +185,7 @@ impl<W: Wire> Worker<W> {
                     self.continue_reconnect(index, event.is_read_closed(), now_ns);
                     continue;
                 }
-                self.note(
+                self.record_readiness(
                     index,
                     event.is_readable() || event.is_read_closed() || event.is_error(),
                     event.is_writable(),
@@ -306,7 +306,13 @@ impl<W: Wire> Worker<W> {
         self.list_runnable(index);
     }
 
-    fn note(&mut self, index: usize, is_readable: bool, is_writable: bool, is_ending: bool) {
+    fn record_readiness(
+        &mut self,
+        index: usize,
+        is_readable: bool,
+        is_writable: bool,
+        is_ending: bool,
+    ) {
         let client = &mut self.clients[index];
         if is_readable {
             client.connection.is_readable = true;
@@ -349,7 +355,7 @@ impl<W: Wire> Worker<W> {
         let is_readable = client.connection.is_readable;
         let may_publish = client.may_publish();
         if flushed > 0 && mem::take(&mut client.is_flushing) {
-            self.flush_answered();
+            self.handle_flush_response();
         }
         if may_publish {
             self.list_runnable(index);
@@ -492,7 +498,7 @@ impl<W: Wire> Worker<W> {
     }
 
     fn flush_receivers(&mut self) -> Result<(), LoadError> {
-        self.note_end();
+        self.record_utilization();
         self.pending_flushes = 0;
         for index in 0..self.clients.len() {
             let client = &mut self.clients[index];
@@ -510,7 +516,7 @@ impl<W: Wire> Worker<W> {
         Ok(())
     }
 
-    fn flush_answered(&mut self) {
+    fn handle_flush_response(&mut self) {
         self.pending_flushes = self.pending_flushes.saturating_sub(1);
         if self.pending_flushes == 0 {
             self.counters.share(&self.shared_counters);
@@ -520,7 +526,7 @@ impl<W: Wire> Worker<W> {
 
     /// Records the thread's utilization. From here on the thread only waits, which must not lower
     /// the value.
-    fn note_end(&mut self) {
+    fn record_utilization(&mut self) {
         if self.ended.is_some() {
             return;
         }
@@ -541,7 +547,7 @@ impl<W: Wire> Worker<W> {
     }
 
     fn result(mut self, is_complete: bool) -> ThreadResult {
-        self.note_end();
+        self.record_utilization();
         let (busy, churn_kept_up) = self.ended.unwrap_or((0.0, 1.0));
         let spent = ThreadTime::now().since(&self.began.1);
         let mut sent = Vec::new();

@@ -3,10 +3,10 @@
 //! - A count may only rise with a stated reason ([`Update`]). Rises of up to 3 % are not recorded,
 //!   because they would otherwise accumulate unexplained.
 //! - A lower count is always recorded.
-//! - If the [`Circumstances`] change, all counts are replaced, because the old ones are not
+//! - If the [`BuildEnvironment`] change, all counts are replaced, because the old ones are not
 //!   comparable.
 
-use super::circumstances::Circumstances;
+use super::circumstances::BuildEnvironment;
 use super::count::Count;
 use super::{CHANGE_MAX, MicroError};
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ use std::path::Path;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Baseline {
-    pub(super) circumstances: Circumstances,
+    pub(super) circumstances: BuildEnvironment,
     /// Instructions per operation, by benchmark name.
     pub(super) instructions: BTreeMap<String, f64>,
     /// The reason for the last rise, by the name of the benchmark.
@@ -77,7 +77,7 @@ impl Baseline {
 #[derive(Debug)]
 pub(super) struct Update<'a> {
     pub(super) counts: &'a [Count],
-    pub(super) here: Circumstances,
+    pub(super) here: BuildEnvironment,
     /// Whether all benchmarks were run, in which case missing ones have been removed.
     pub(super) is_whole: bool,
     pub(super) because: Option<String>,
@@ -86,7 +86,7 @@ pub(super) struct Update<'a> {
 impl Update<'_> {
     /// Returns the new baseline. Fails if a count rose without a reason.
     pub(super) fn apply(self, old: Option<Baseline>) -> Result<Baseline, MicroError> {
-        let mut baseline = self.ground(old)?;
+        let mut baseline = self.valid_baseline(old)?;
         let mut unexplained = Vec::new();
         for count in self.counts {
             let new = count.per_operation;
@@ -120,7 +120,7 @@ impl Update<'_> {
     }
 
     /// Returns the part of the old baseline that is still valid.
-    fn ground(&self, old: Option<Baseline>) -> Result<Baseline, MicroError> {
+    fn valid_baseline(&self, old: Option<Baseline>) -> Result<Baseline, MicroError> {
         let fresh = Baseline {
             circumstances: self.here.clone(),
             instructions: BTreeMap::new(),
@@ -159,8 +159,8 @@ mod tests {
     use super::*;
     use std::path::PathBuf;
 
-    fn here() -> Circumstances {
-        Circumstances {
+    fn here() -> BuildEnvironment {
+        BuildEnvironment {
             compiler: "rustc 1.95.0".to_owned(),
             target: "t".to_owned(),
             c_library: "c".to_owned(),

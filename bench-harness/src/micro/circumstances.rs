@@ -3,7 +3,7 @@
 
 use super::MicroError;
 use super::checkout::Checkout;
-use super::toolbox::{Toolbox, said_by};
+use super::toolbox::{Toolbox, command_output};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::process::Command;
@@ -11,7 +11,7 @@ use std::process::Command;
 /// The toolchain and machine properties of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Circumstances {
+pub(super) struct BuildEnvironment {
     /// The version line of rustc.
     pub(super) compiler: String,
     pub(super) target: String,
@@ -22,18 +22,21 @@ pub(super) struct Circumstances {
     pub(super) valgrind: String,
 }
 
-impl Circumstances {
+impl BuildEnvironment {
     /// Detects the current machine's environment.
-    pub(super) fn of(toolbox: &Toolbox, checkout: &Checkout) -> Result<Circumstances, MicroError> {
+    pub(super) fn of(
+        toolbox: &Toolbox,
+        checkout: &Checkout,
+    ) -> Result<BuildEnvironment, MicroError> {
         let compiler = toolbox.compiler(checkout)?;
         let target = compiler
             .lines()
             .find_map(|line| line.strip_prefix("host: "));
         let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-        Ok(Circumstances {
+        Ok(BuildEnvironment {
             compiler: compiler.lines().next().unwrap_or("unknown").to_owned(),
             target: target.unwrap_or("unknown").to_owned(),
-            c_library: said_by(Command::new("getconf").arg("GNU_LIBC_VERSION"))
+            c_library: command_output(Command::new("getconf").arg("GNU_LIBC_VERSION"))
                 .map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned()),
             vectors: vectors(&cpu).to_owned(),
             valgrind: toolbox.valgrind_version()?.trim().to_owned(),
@@ -42,7 +45,7 @@ impl Circumstances {
 
     /// Describes the differences from the baseline's environment. Empty if the counts are
     /// comparable.
-    pub(super) fn differences(&self, baseline: &Circumstances) -> Vec<String> {
+    pub(super) fn differences(&self, baseline: &BuildEnvironment) -> Vec<String> {
         let pairs = [
             ("compiler", &self.compiler, &baseline.compiler),
             ("target", &self.target, &baseline.target),
@@ -85,7 +88,7 @@ mod tests {
 
     #[test]
     fn another_compiler_is_a_difference() {
-        let there = Circumstances {
+        let there = BuildEnvironment {
             compiler: "rustc 1.95.0".to_owned(),
             target: "t".to_owned(),
             c_library: "c".to_owned(),
@@ -93,7 +96,7 @@ mod tests {
             valgrind: "w".to_owned(),
         };
         assert!(there.differences(&there).is_empty());
-        let here = Circumstances {
+        let here = BuildEnvironment {
             compiler: "rustc 1.96.0".to_owned(),
             ..there.clone()
         };

@@ -2,7 +2,7 @@
 
 use super::CHANGE_MAX;
 use super::baseline::{Baseline, change};
-use super::circumstances::Circumstances;
+use super::circumstances::BuildEnvironment;
 use super::count::Count;
 use std::fmt;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ enum Verdict {
     New,
     /// In the baseline, but not counted.
     Gone,
-    /// The baseline has other [`Circumstances`].
+    /// The baseline has other [`BuildEnvironment`].
     NotComparable,
 }
 
@@ -68,7 +68,7 @@ impl Judgement {
     pub(super) fn new(
         counts: &[Count],
         baseline: Option<&Baseline>,
-        here: &Circumstances,
+        here: &BuildEnvironment,
         is_whole: bool,
     ) -> Judgement {
         let old = |name: &str| baseline?.instructions.get(name).copied();

@@ -28,7 +28,7 @@ mod toolbox;
 
 use baseline::Baseline;
 use checkout::Checkout;
-use circumstances::Circumstances;
+use circumstances::BuildEnvironment;
 use judgement::Judgement;
 use std::env;
 use std::ffi::OsStr;
@@ -97,7 +97,7 @@ pub fn run_in(
         None => checkout.baseline(),
     };
     let baseline = Baseline::read(&file)?;
-    let here = Circumstances::of(&toolbox, &checkout)?;
+    let here = BuildEnvironment::of(&toolbox, &checkout)?;
     let counts = count::run(&toolbox, &checkout, arguments.benchmarks.as_deref())?;
     let is_whole = arguments.benchmarks.is_none();
     let judgement = Judgement::new(&counts, baseline.as_ref(), &here, is_whole);

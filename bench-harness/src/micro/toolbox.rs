@@ -38,7 +38,7 @@ impl Toolbox {
         let install = format!("cargo install {RUNNER} --version {version} --locked");
         let runner = wanted(RUNNER, &install);
         if missing.is_empty() {
-            let found = said_by(Command::new(&runner).arg("--version"))?;
+            let found = command_output(Command::new(&runner).arg("--version"))?;
             if found.trim() != format!("{RUNNER} {version}") {
                 missing.push(format!(
                     "{} is {:?}, and the benchmarks are built for {version}: {install}",
@@ -79,7 +79,7 @@ impl Toolbox {
 
     /// Returns the compiler version, queried inside the checkout, which may pin its own toolchain.
     pub(super) fn compiler(&self, checkout: &Checkout) -> Result<String, MicroError> {
-        said_by(
+        command_output(
             Command::new(&self.rustc)
                 .arg("-vV")
                 .current_dir(checkout.root()),
@@ -87,7 +87,7 @@ impl Toolbox {
     }
 
     pub(super) fn valgrind_version(&self) -> Result<String, MicroError> {
-        said_by(Command::new(&self.valgrind).arg("--version"))
+        command_output(Command::new(&self.valgrind).arg("--version"))
     }
 }
 
@@ -98,7 +98,7 @@ fn find(path: &OsStr, name: &str) -> Option<PathBuf> {
 }
 
 /// Runs a command and returns its standard output, or an error if it fails.
-pub(super) fn said_by(command: &mut Command) -> Result<String, MicroError> {
+pub(super) fn command_output(command: &mut Command) -> Result<String, MicroError> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command
         .output()

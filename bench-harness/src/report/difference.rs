@@ -10,7 +10,7 @@ const VISIBLE: f64 = 1.005;
 
 /// A metric of a run that has a ratio in [`Ratios`].
 #[derive(Debug)]
-pub(crate) struct Figure {
+pub(crate) struct Metric {
     pub(crate) name: &'static str,
     pub(crate) value: fn(&Record) -> Option<f64>,
     pub(crate) unit: fn(f64) -> String,
@@ -18,42 +18,42 @@ pub(crate) struct Figure {
     pub(crate) is_higher_better: bool,
 }
 
-pub(crate) const THROUGHPUT: Figure = Figure {
+pub(crate) const THROUGHPUT: Metric = Metric {
     name: "Throughput",
     value: |record| Some(record.throughput_per_s()),
     unit: rate,
     ratio: |ratios| ratios.delivered_per_s,
     is_higher_better: true,
 };
-pub(crate) const CPU_PER_MESSAGE: Figure = Figure {
+pub(crate) const CPU_PER_MESSAGE: Metric = Metric {
     name: "CPU per message",
     value: |record| Some(record.server_cost.as_ref()?.ns_per_message),
     unit: time,
     ratio: |ratios| ratios.server_ns_per_message,
     is_higher_better: false,
 };
-pub(crate) const P50_LATENCY: Figure = Figure {
+pub(crate) const P50_LATENCY: Metric = Metric {
     name: "p50 latency",
     value: |record| Some(record.latency.as_ref()?.corrected.p50_ns as f64),
     unit: time,
     ratio: |ratios| ratios.p50,
     is_higher_better: false,
 };
-pub(crate) const P99_LATENCY: Figure = Figure {
+pub(crate) const P99_LATENCY: Metric = Metric {
     name: "p99 latency",
     value: |record| Some(record.latency.as_ref()?.corrected.p99_ns as f64),
     unit: time,
     ratio: |ratios| ratios.p99,
     is_higher_better: false,
 };
-pub(crate) const PEAK_MEMORY: Figure = Figure {
+pub(crate) const PEAK_MEMORY: Metric = Metric {
     name: "Peak memory",
     value: |record| Some(record.server_cost.as_ref()?.memory_peak_bytes as f64),
     unit: bytes,
     ratio: |ratios| ratios.memory_peak,
     is_higher_better: false,
 };
-pub(crate) const CONTEXT_SWITCHES: Figure = Figure {
+pub(crate) const CONTEXT_SWITCHES: Metric = Metric {
     name: "Context switches per message",
     value: |record| {
         let cost = record.server_cost.as_ref()?;
@@ -66,7 +66,7 @@ pub(crate) const CONTEXT_SWITCHES: Figure = Figure {
     ratio: |ratios| ratios.switches_per_message,
     is_higher_better: false,
 };
-pub(crate) const SYSTEM_CALLS: Figure = Figure {
+pub(crate) const SYSTEM_CALLS: Metric = Metric {
     name: "System calls per message",
     value: |record| record.server_cost.as_ref()?.system_calls_per_message,
     unit: plain,
@@ -75,7 +75,7 @@ pub(crate) const SYSTEM_CALLS: Figure = Figure {
 };
 
 /// The columns of a comparison's tables.
-pub(crate) const FIGURES: [Figure; 5] = [
+pub(crate) const FIGURES: [Metric; 5] = [
     THROUGHPUT,
     CPU_PER_MESSAGE,
     P50_LATENCY,
@@ -83,9 +83,9 @@ pub(crate) const FIGURES: [Figure; 5] = [
     PEAK_MEMORY,
 ];
 /// Additional metrics that the regression gate checks.
-pub(crate) const COUNTS: [Figure; 2] = [CONTEXT_SWITCHES, SYSTEM_CALLS];
+pub(crate) const COUNTS: [Metric; 2] = [CONTEXT_SWITCHES, SYSTEM_CALLS];
 
-impl Figure {
+impl Metric {
     pub(crate) fn difference(&self, ratios: &Ratios) -> Option<Difference> {
         let ratio = (self.ratio)(ratios)?;
         Some(Difference::of(&ratio, self.is_higher_better))

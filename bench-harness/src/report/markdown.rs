@@ -2,7 +2,7 @@
 //!
 //! Text from the files is escaped: it cannot break a table or become markup.
 
-use super::difference::{CPU_PER_MESSAGE, FIGURES, Figure, P99_LATENCY};
+use super::difference::{CPU_PER_MESSAGE, FIGURES, Metric, P99_LATENCY};
 use super::digest::{Case, Part, Series};
 use super::quantity::{ABSENT, bytes, counted, rate, time};
 use super::sweep;
@@ -44,7 +44,7 @@ fn brief_table(part: &Part<'_>, other: &str) -> Table {
         (&escaped(other), Side::Right),
         ("Difference", Side::Right),
     ]);
-    let words = |figure: Figure, ratios| {
+    let words = |figure: Metric, ratios| {
         let difference = figure.difference(ratios);
         difference.map_or_else(|| ABSENT.to_owned(), |difference| difference.words)
     };
@@ -195,7 +195,7 @@ fn ratios(part: &Part<'_>) -> Table {
     table
 }
 
-fn difference(figure: &Figure, ratios: &Ratios) -> String {
+fn difference(figure: &Metric, ratios: &Ratios) -> String {
     figure.difference(ratios).map_or_else(
         || ABSENT.to_owned(),
         |difference| difference.with_interval(),

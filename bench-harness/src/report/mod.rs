@@ -27,7 +27,7 @@ pub(crate) mod sweep;
 pub(crate) mod threads;
 pub(crate) mod timeline;
 
-use crate::draft::Draft;
+use crate::draft::AtomicFile;
 use std::fmt;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -95,10 +95,10 @@ pub fn html(inputs: &[Input]) -> Result<String, ReportError> {
 
 /// Writes all pages or none.
 fn write_all(pages: &[(&Path, String)]) -> Result<(), ReportError> {
-    let mut drafts: Vec<Draft> = Vec::new();
+    let mut drafts: Vec<AtomicFile> = Vec::new();
     for (path, text) in pages {
         let failed = |error| write_error(path, error);
-        let mut draft = Draft::open(path).map_err(failed)?;
+        let mut draft = AtomicFile::open(path).map_err(failed)?;
         if drafts.iter().any(|other| other.place() == draft.place()) {
             let path = draft.place().to_owned();
             return Err(ReportError::SameFile { path });

@@ -1,6 +1,6 @@
 //! A sweep as a table and a conclusion, for the terminal and for both pages.
 
-use super::difference::{CPU_PER_MESSAGE, Figure, P50_LATENCY, P99_LATENCY, THROUGHPUT};
+use super::difference::{CPU_PER_MESSAGE, Metric, P50_LATENCY, P99_LATENCY, THROUGHPUT};
 use super::quantity::{ABSENT, counted, plain, rate, time};
 use crate::columns::{Row, row};
 use crate::record::{Point, Record, Sweep, SweepKind};
@@ -45,7 +45,7 @@ pub(crate) fn rows(sweep: &Sweep) -> Vec<Row> {
     let text =
         |value: Option<f64>, unit: fn(f64) -> String| value.map_or_else(|| ABSENT.to_owned(), unit);
     let of_point = |point: &Point| {
-        let figure = |figure: Figure| text(point.median(figure.value), figure.unit);
+        let figure = |figure: Metric| text(point.median(figure.value), figure.unit);
         let mut row = match sweep.sweep {
             SweepKind::Rate => vec![
                 text(point.rate_per_s, rate),

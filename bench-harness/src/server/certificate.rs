@@ -31,13 +31,13 @@ pub(super) fn create(directory: &Path) -> io::Result<Tls> {
 }
 
 /// A client certificate and its key.
-pub type Shown = (
+pub type ClientIdentity = (
     Vec<CertificateDer<'static>>,
     rustls::pki_types::PrivateKeyDer<'static>,
 );
 
 /// A client that trusts `roots` and connects to `name`.
-pub fn client(roots: RootCertStore, name: &str, shown: Option<Shown>) -> io::Result<Tls> {
+pub fn client(roots: RootCertStore, name: &str, shown: Option<ClientIdentity>) -> io::Result<Tls> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -11,7 +11,7 @@
 
 use super::monitor;
 use super::port::free_port;
-use super::{Server, StartError, Started, Topology};
+use super::{RunningServer, Server, StartError, Topology};
 use crate::load::jetstream::replicas;
 use crate::load::{Credentials, LoadError, Target, propagation, tag};
 use crate::record::ServerIdentity;
@@ -25,7 +25,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Cluster {
     /// At least one. The first is the seed.
-    pub servers: Vec<Started>,
+    pub servers: Vec<RunningServer>,
     pub target: Target,
     name: String,
     topology: Topology,
@@ -50,9 +50,9 @@ impl Cluster {
             name: server.name.clone(),
             error,
         })?;
-        let start = |member| Started::start(&server.as_member(member, &members), cores);
+        let start = |member| RunningServer::start(&server.as_member(member, &members), cores);
         let servers = match server.topology {
-            _ if is_plain => vec![Started::start(server, cores)?],
+            _ if is_plain => vec![RunningServer::start(server, cores)?],
             Topology::Routes => members.iter().map(start).collect::<Result<_, _>>()?,
             // Start the dialled server first, because a failed dial is retried only after a second.
             Topology::Leaf | Topology::Gateway => {
@@ -129,12 +129,12 @@ impl Cluster {
     }
 
     pub fn pids(&self) -> Vec<u32> {
-        self.servers.iter().map(Started::pid).collect()
+        self.servers.iter().map(RunningServer::pid).collect()
     }
 
     /// The first and the last lines of each server's output.
     pub fn log(&self) -> String {
-        let logs = self.servers.iter().map(Started::log);
+        let logs = self.servers.iter().map(RunningServer::log);
         let logs: Vec<String> = logs.filter(|log| !log.is_empty()).collect();
         logs.join("\n\n")
     }

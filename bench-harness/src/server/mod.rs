@@ -12,6 +12,6 @@ pub mod topology;
 
 pub use cluster::Cluster;
 pub use port::free_port;
-pub use process::{StartError, Started};
-pub use table::{Ability, Server, ServerTable, Wire};
+pub use process::{RunningServer, StartError};
+pub use table::{Capability, Server, ServerTable, Wire};
 pub use topology::Topology;

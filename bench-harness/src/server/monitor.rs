@@ -9,8 +9,8 @@ use std::time::Duration;
 /// Returns the number of messages in all of the server's replicas.
 pub(super) fn stored_messages(port: u16) -> io::Result<u64> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let mut stream = TcpStream::connect_timeout(&address, ANSWER_WITHIN)?;
-    stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+    let mut stream = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     // With HTTP/1.0, the body is not chunked, and ends when the connection closes.
     stream.write_all(format!("GET /jsz HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
     let mut answer = String::new();
@@ -21,4 +21,4 @@ pub(super) fn stored_messages(port: u16) -> io::Result<u64> {
     messages.ok_or_else(|| io::Error::other("/jsz has no `messages`"))
 }
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

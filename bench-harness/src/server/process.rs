@@ -1,7 +1,7 @@
 //! Starts a server on a free port of 127.0.0.1 or on a Unix socket, in an empty directory. Waits
 //! until it accepts clients.
 //!
-//! - Dropping [`Started`] ends the server and removes the directory.
+//! - Dropping [`RunningServer`] ends the server and removes the directory.
 //! - The server's output is kept in the directory. If the start fails, the error has its first and
 //!   last lines.
 
@@ -29,8 +29,8 @@ use std::time::{Duration, Instant};
 
 /// Number of start attempts, since another program may take the free port before the server does.
 const ATTEMPTS: u32 = 3;
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const END_WITHIN: Duration = Duration::from_secs(5);
 /// The names of the Unix socket and of the configuration file in the server's directory.
 const SOCKET: &str = "socket";
@@ -40,7 +40,7 @@ const LAST_LINES: usize = 6;
 
 /// A running server.
 #[derive(Debug)]
-pub struct Started {
+pub struct RunningServer {
     /// The port allocated for the server. A server with a Unix socket does not listen on it.
     pub address: SocketAddr,
     /// The Unix socket that the server listens on instead.
@@ -57,9 +57,9 @@ pub struct Started {
     directory: TemporaryDirectory,
 }
 
-impl Started {
+impl RunningServer {
     /// Starts the server on these cores, or on any, and waits until it accepts clients.
-    pub fn start(server: &Server, cores: &[usize]) -> Result<Started, StartError> {
+    pub fn start(server: &Server, cores: &[usize]) -> Result<RunningServer, StartError> {
         let program = server.program().map_err(StartError::Program)?;
         let mut attempt = 1;
         loop {
@@ -204,7 +204,7 @@ impl Started {
             if self.ended().is_some() {
                 return;
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         signal(self.serving, Signal::KILL);
         let _ = self.child.kill();
@@ -212,7 +212,7 @@ impl Started {
     }
 }
 
-impl Drop for Started {
+impl Drop for RunningServer {
     fn drop(&mut self) {
         self.stop();
     }
@@ -227,7 +227,7 @@ fn lock_alive() -> MutexGuard<'static, Vec<u32>> {
 }
 
 /// Sends SIGTERM to all servers without waiting, before the program exits.
-pub fn abandon_all() {
+pub fn terminate_all_servers() {
     for pid in lock_alive().iter() {
         signal(*pid, Signal::TERM);
         // A paused server would never see the first signal.
@@ -242,7 +242,11 @@ fn signal(pid: u32, signal: Signal) {
     }
 }
 
-fn try_start(server: &Server, program: &Path, cores: &[usize]) -> Result<Started, StartError> {
+fn try_start(
+    server: &Server,
+    program: &Path,
+    cores: &[usize],
+) -> Result<RunningServer, StartError> {
     let world = |error| StartError::World {
         name: server.name.clone(),
         error,
@@ -265,7 +269,7 @@ fn try_start(server: &Server, program: &Path, cores: &[usize]) -> Result<Started
         .collect();
     let child = spawn(&command, directory.path(), cores).map_err(world)?;
     lock_alive().push(child.id());
-    let mut started = Started {
+    let mut started = RunningServer {
         serving: child.id(),
         address,
         is_websocket: server.websocket,
@@ -332,7 +336,7 @@ fn on_cores(cores: &[usize], spawn: impl FnOnce() -> io::Result<Child>) -> io::R
     child
 }
 
-fn wait(server: &Server, started: &mut Started) -> Result<(), StartError> {
+fn wait(server: &Server, started: &mut RunningServer) -> Result<(), StartError> {
     let Written(Seconds(within_s)) = server.ready.within;
     let begun = Instant::now();
     loop {
@@ -353,20 +357,20 @@ fn wait(server: &Server, started: &mut Started) -> Result<(), StartError> {
                 log: started.log(),
             });
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 fn answers(ready: &Ready, address: &Address) -> io::Result<bool> {
     match address {
         Address::Port(address) => {
-            let stream = TcpStream::connect_timeout(address, ANSWER_WITHIN)?;
-            stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+            let stream = TcpStream::connect_timeout(address, RESPONSE_TIMEOUT)?;
+            stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
             greets(ready, stream)
         }
         Address::Unix(path) => {
             let stream = UnixStream::connect(path)?;
-            stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+            stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
             greets(ready, stream)
         }
     }

@@ -78,7 +78,7 @@ pub struct Server {
     #[serde(default)]
     pub get: String,
     #[serde(default)]
-    pub cannot: Vec<Ability>,
+    pub cannot: Vec<Capability>,
     /// The path of the program, if the user has set it.
     #[serde(skip)]
     pub binary: Option<PathBuf>,
@@ -114,7 +114,7 @@ pub struct Ready {
 /// Features that a scenario may need, and some servers do not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Ability {
+pub enum Capability {
     /// Loads without streams.
     CoreMessages,
     Requests,
@@ -244,7 +244,7 @@ impl Server {
                     path.display()
                 )));
             }
-            None => self.beside_us().or_else(|| in_path(name)),
+            None => self.next_to_own_binary().or_else(|| in_path(name)),
         };
         // The server starts in another directory, so the path must be absolute.
         let found = found.and_then(|path| std::path::absolute(path).ok());
@@ -258,7 +258,7 @@ impl Server {
         })
     }
 
-    fn beside_us(&self) -> Option<PathBuf> {
+    fn next_to_own_binary(&self) -> Option<PathBuf> {
         if !TRUNKLINES.contains(&self.name.as_str()) {
             return None;
         }
@@ -349,28 +349,31 @@ impl Server {
     }
 
     /// A feature that the scenario needs and this server does not have.
-    pub fn lacks(&self, scenario: &Scenario) -> Option<Ability> {
+    pub fn lacks(&self, scenario: &Scenario) -> Option<Capability> {
         let streams = |need: fn(&JetStream) -> bool| scenario.jetstream.as_ref().is_some_and(need);
         let wanted = [
-            (Ability::CoreMessages, scenario.jetstream.is_none()),
+            (Capability::CoreMessages, scenario.jetstream.is_none()),
             (
-                Ability::Requests,
+                Capability::Requests,
                 matches!(scenario.exchange, Exchange::Request { .. })
                     && scenario.jetstream.is_none(),
             ),
             (
-                Ability::QueueGroups,
+                Capability::QueueGroups,
                 matches!(scenario.sharing, Sharing::Groups(_)),
             ),
-            (Ability::Headers, scenario.has_headers()),
-            (Ability::Requests, scenario.reply_share > 0.0),
-            (Ability::Streams, scenario.jetstream.is_some()),
+            (Capability::Headers, scenario.has_headers()),
+            (Capability::Requests, scenario.reply_share > 0.0),
+            (Capability::Streams, scenario.jetstream.is_some()),
             (
-                Ability::MemoryStreams,
+                Capability::MemoryStreams,
                 streams(|load| load.storage == Storage::Memory),
             ),
-            (Ability::Consumers, streams(|load| !load.work.is_answered())),
-            (Ability::Buckets, streams(|load| load.work.has_buckets())),
+            (
+                Capability::Consumers,
+                streams(|load| !load.work.is_answered()),
+            ),
+            (Capability::Buckets, streams(|load| load.work.has_buckets())),
         ];
         wanted
             .into_iter()
@@ -401,17 +404,17 @@ impl Default for Ready {
     }
 }
 
-impl fmt::Display for Ability {
+impl fmt::Display for Capability {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Ability::CoreMessages => "core messages",
-            Ability::Requests => "requests",
-            Ability::QueueGroups => "queue groups",
-            Ability::Headers => "headers",
-            Ability::Streams => "streams",
-            Ability::MemoryStreams => "streams in memory",
-            Ability::Consumers => "JetStream consumers",
-            Ability::Buckets => "key-value buckets",
+            Capability::CoreMessages => "core messages",
+            Capability::Requests => "requests",
+            Capability::QueueGroups => "queue groups",
+            Capability::Headers => "headers",
+            Capability::Streams => "streams",
+            Capability::MemoryStreams => "streams in memory",
+            Capability::Consumers => "JetStream consumers",
+            Capability::Buckets => "key-value buckets",
         })
     }
 }

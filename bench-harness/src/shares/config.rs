@@ -20,17 +20,17 @@ const SESSION_STORES_MAX: u8 = 32;
 
 /// Extra user settings for one block, written as `[SERVER:]BLOCK=SETTINGS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Addition {
+pub struct ExtraConfig {
     /// `None` applies to all kinds of servers.
     pub server: Option<String>,
     block: String,
     settings: String,
 }
 
-impl FromStr for Addition {
+impl FromStr for ExtraConfig {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Addition, String> {
+    fn from_str(text: &str) -> Result<ExtraConfig, String> {
         let (place, settings) = text
             .split_once('=')
             .ok_or("write a block, = and its settings, as in cluster=\"pool_size: 8\"")?;
@@ -41,7 +41,7 @@ impl FromStr for Addition {
         if !BLOCKS.contains(&block) {
             return Err(format!("the block must be one of {}", BLOCKS.join(", ")));
         }
-        Ok(Addition {
+        Ok(ExtraConfig {
             server,
             block: block.to_owned(),
             settings: settings.to_owned(),
@@ -60,7 +60,7 @@ pub(super) struct Files<'a> {
     pub(super) has_session_stores: bool,
     /// Each server's port for links or for MQTT.
     pub(super) ports: &'a [u16],
-    pub(super) additions: &'a [Addition],
+    pub(super) additions: &'a [ExtraConfig],
 }
 
 impl Files<'_> {
@@ -119,10 +119,11 @@ impl Files<'_> {
     }
 
     fn added(&self, block: &str) -> String {
-        let is_meant = |it: &&Addition| {
+        let is_meant = |it: &&ExtraConfig| {
             it.block == block && it.server.as_deref().is_none_or(|name| name == self.server)
         };
-        let line = |it: &Addition| it.settings.replace("{shards}", &self.shards.to_string()) + "\n";
+        let line =
+            |it: &ExtraConfig| it.settings.replace("{shards}", &self.shards.to_string()) + "\n";
         self.additions.iter().filter(is_meant).map(line).collect()
     }
 }
@@ -142,7 +143,7 @@ mod tests {
     use super::*;
 
     fn text(load: Load, server: &str, position: usize, additions: &[&str]) -> String {
-        let additions: Vec<Addition> = additions.iter().map(|it| it.parse().unwrap()).collect();
+        let additions: Vec<ExtraConfig> = additions.iter().map(|it| it.parse().unwrap()).collect();
         let files = Files {
             load,
             server,
@@ -178,8 +179,8 @@ mod tests {
 
     #[test]
     fn an_addition_needs_a_known_block() {
-        assert!("pool_size: 8".parse::<Addition>().is_err());
-        assert!("clutser=pool_size: 8".parse::<Addition>().is_err());
+        assert!("pool_size: 8".parse::<ExtraConfig>().is_err());
+        assert!("clutser=pool_size: 8".parse::<ExtraConfig>().is_err());
     }
 
     #[test]

@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-pub use config::Addition;
+pub use config::ExtraConfig;
 pub use loads::Load;
 pub use table::text;
 
@@ -44,7 +44,7 @@ pub struct Plan {
     pub loads: Vec<Load>,
     pub shards: Vec<u8>,
     pub placement: String,
-    pub additions: Vec<Addition>,
+    pub additions: Vec<ExtraConfig>,
     /// `None` uses each load's own rate.
     pub rate: Option<Rate>,
     pub warm_up: Duration,
@@ -70,7 +70,7 @@ pub fn run(plan: &Plan, begins: &mut dyn FnMut(&ShareCase), stop: &AtomicBool) -
             };
             begins(&case);
             let names: Vec<&str> = plan.servers.iter().map(|server| &*server.name).collect();
-            take_turns(&mut case, &names, plan.rounds, &mut |index| {
+            run_rounds(&mut case, &names, plan.rounds, &mut |index| {
                 let sample = sample::take(plan, load, &plan.servers[index], shards, stop);
                 (!stop.load(Relaxed)).then_some(sample)
             });
@@ -95,7 +95,7 @@ pub fn run(plan: &Plan, begins: &mut dyn FnMut(&ShareCase), stop: &AtomicBool) -
 type Take<'a> = &'a mut dyn FnMut(usize) -> Option<Result<ShareSample, String>>;
 
 /// Runs the rounds, and adds their samples, failures and ratios to `case`.
-fn take_turns(case: &mut ShareCase, servers: &[&str], rounds: usize, take: Take<'_>) {
+fn run_rounds(case: &mut ShareCase, servers: &[&str], rounds: usize, take: Take<'_>) {
     let mut sound: Vec<usize> = (0..servers.len()).collect();
     'rounds: for number in 0..rounds {
         let mut round = BTreeMap::new();
@@ -151,7 +151,7 @@ mod tests {
     fn servers_take_turns_and_a_ratio_above_1_favours_the_first() {
         let mut case = ShareCase::default();
         let mut order = Vec::new();
-        take_turns(&mut case, &["new", "old"], 2, &mut |index| {
+        run_rounds(&mut case, &["new", "old"], 2, &mut |index| {
             order.push(index);
             Some(Ok(sample([100.0, 150.0][index], "shard-0", 0.5)))
         });
@@ -163,7 +163,7 @@ mod tests {
     fn a_server_that_fails_once_has_no_figures() {
         let mut case = ShareCase::default();
         let mut order = Vec::new();
-        take_turns(&mut case, &["new", "old"], 3, &mut |index| {
+        run_rounds(&mut case, &["new", "old"], 3, &mut |index| {
             order.push(index);
             Some(match order.len() {
                 4 => Err("1 lost".to_owned()),

@@ -3,7 +3,7 @@
 use super::Plan;
 use super::loads::Load;
 use super::site::Site;
-use crate::cost::Watch;
+use crate::cost::ProcessMonitor;
 use crate::load::{Fleet, Settings, propagation, tag};
 use crate::record::{ServerIdentity, ShareSample};
 use crate::run::Run;
@@ -88,12 +88,12 @@ fn connections(count: usize, site: &Site, stop: &AtomicBool) -> Taken {
     tls.config = Arc::new(config);
 
     let subject = |client: usize| format!("clients.{client}");
-    let mut watch = Watch::new(site.pids[0])?;
+    let mut watch = ProcessMonitor::new(site.pids[0])?;
     let begun = Instant::now();
-    watch.measuring_begins();
+    watch.on_measurement_start();
     let mut fleet = Fleet::of_clients(&target, (0..count).map(subject), stop)?;
     let lasted = begun.elapsed();
-    watch.measuring_ends();
+    watch.on_measurement_end();
 
     fleet.publish_each((0..count).map(subject))?;
     fleet.expect(count, |client, got| {

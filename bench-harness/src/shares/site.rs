@@ -7,7 +7,7 @@ use super::loads::{ACCOUNTS, Load};
 use super::{BASELINE, Plan};
 use crate::load::{Address, Credentials, Protocol, Target};
 use crate::server::table::TRUNKLINE;
-use crate::server::{Server, Started, free_port};
+use crate::server::{RunningServer, Server, free_port};
 use std::error::Error;
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -16,7 +16,7 @@ use std::path::Path;
 /// than the load.
 #[derive(Debug)]
 pub(super) struct Site {
-    servers: Vec<Started>,
+    servers: Vec<RunningServer>,
     pub(super) target: Target,
     /// The processes under test.
     pub(super) pids: Vec<u32>,
@@ -51,7 +51,7 @@ impl Site {
                 let arguments = ["--shards", &count, "--placement", &plan.placement];
                 member.command.extend(arguments.map(str::to_owned));
             }
-            Started::start(&member, &plan.cores)
+            RunningServer::start(&member, &plan.cores)
         };
         let servers = (0..load.servers())
             .map(start)
@@ -64,7 +64,7 @@ impl Site {
             },
             pids: servers[..load.measured_servers()]
                 .iter()
-                .map(Started::pid)
+                .map(RunningServer::pid)
                 .collect(),
             servers,
         })
@@ -72,14 +72,16 @@ impl Site {
 
     /// The first and the last lines of the output of the servers under test.
     pub(super) fn log(&self) -> String {
-        let logs = self.servers[..self.pids.len()].iter().map(Started::log);
+        let logs = self.servers[..self.pids.len()]
+            .iter()
+            .map(RunningServer::log);
         logs.collect::<Vec<_>>().join("\n\n")
     }
 }
 
 impl Drop for Site {
     fn drop(&mut self) {
-        self.servers.iter_mut().for_each(Started::kill);
+        self.servers.iter_mut().for_each(RunningServer::kill);
     }
 }
 
@@ -91,7 +93,7 @@ fn has_shards(server: &Server) -> bool {
 
 /// Returns the endpoints that [`Load::pairs`] refers to. `port` is the first server's leaf node or
 /// MQTT port.
-fn ends(load: Load, servers: &[Started], port: u16) -> Vec<Target> {
+fn ends(load: Load, servers: &[RunningServer], port: u16) -> Vec<Target> {
     let all = |credentials: Credentials| servers.iter().map(move |it| it.target(&credentials));
     let client = servers[0].target(&Credentials::default());
     let mut special = Target {

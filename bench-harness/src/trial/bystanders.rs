@@ -49,13 +49,13 @@ pub(super) fn during<T>(
 struct Signal(Sender<()>);
 
 impl Observer for Signal {
-    fn measuring_begins(&mut self) {
+    fn on_measurement_start(&mut self) {
         let _ = self.0.send(());
     }
 
     fn progress(&mut self, _progress: Progress<'_>) {}
 
-    fn measuring_ends(&mut self) {}
+    fn on_measurement_end(&mut self) {}
 }
 
 const RATE_PER_S: f64 = 1000.0;

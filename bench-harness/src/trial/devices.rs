@@ -4,8 +4,8 @@
 //! After the measurements, each device must receive a message, so a server cannot cheat by dropping
 //! some.
 
-use super::{Figure, Stage, Trial, Values, ns_between};
-use crate::cost::Watch;
+use super::{Metric, Stage, Trial, Values, ns_between};
+use crate::cost::ProcessMonitor;
 use crate::load::Fleet;
 use crate::report::quantity::counted;
 use crate::scenario::mqtt::Version;
@@ -15,14 +15,14 @@ use std::error::Error;
 use std::iter::repeat_n;
 use std::time::{Duration, Instant};
 
-const CPU: Figure = Figure::new("cpu_ns", "CPU in each second");
-pub(super) const MEMORY: Figure = Figure::new("memory_bytes", "memory");
-const EMPTY: Figure = Figure::new("empty_bytes", "memory without devices");
-const JOINED: Figure = Figure::new("joined_ns", "until all have subscribed");
-const JOINED_CPU: Figure = Figure::new("joined_cpu_ns", "CPU for that");
-const STARTED: Figure = Figure::new("started_ns", "from a start to the first CONNACK");
-const BACK: Figure = Figure::new("back_ns", "until all have connected again");
-const BACK_CPU: Figure = Figure::new("back_cpu_ns", "CPU for that");
+const CPU: Metric = Metric::new("cpu_ns", "CPU in each second");
+pub(super) const MEMORY: Metric = Metric::new("memory_bytes", "memory");
+const EMPTY: Metric = Metric::new("empty_bytes", "memory without devices");
+const JOINED: Metric = Metric::new("joined_ns", "until all have subscribed");
+const JOINED_CPU: Metric = Metric::new("joined_cpu_ns", "CPU for that");
+const STARTED: Metric = Metric::new("started_ns", "from a start to the first CONNACK");
+const BACK: Metric = Metric::new("back_ns", "until all have connected again");
+const BACK_CPU: Metric = Metric::new("back_cpu_ns", "CPU for that");
 
 const KEEP_ALIVE_S: u16 = 60;
 /// Number of filters per persistent session.
@@ -44,7 +44,7 @@ impl Trial for IdleDevices {
         format!("{devices}, each with one subscription and a ping every {KEEP_ALIVE_S} s.")
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[CPU, MEMORY, EMPTY, JOINED, JOINED_CPU]
     }
 
@@ -120,7 +120,7 @@ impl Trial for Sessions {
         )
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[MEMORY, EMPTY, JOINED, JOINED_CPU, STARTED, BACK, BACK_CPU]
     }
 
@@ -192,7 +192,7 @@ pub(super) fn single<'a>(
 }
 
 pub(super) fn memory_bytes(stage: &Stage<'_>) -> std::io::Result<f64> {
-    Ok(Watch::new(stage.cluster.pids()[0])?.memory_before_bytes() as f64)
+    Ok(ProcessMonitor::new(stage.cluster.pids()[0])?.memory_before_bytes() as f64)
 }
 
 /// Runs `work`. Returns its result, its duration, and the server's CPU time during it.
@@ -200,12 +200,12 @@ pub(super) fn timed<T>(
     stage: &Stage<'_>,
     work: impl FnOnce() -> Result<T, Box<dyn Error>>,
 ) -> Result<(T, f64, f64), Box<dyn Error>> {
-    let mut watch = Watch::new(stage.cluster.pids()[0])?;
-    watch.measuring_begins();
+    let mut watch = ProcessMonitor::new(stage.cluster.pids()[0])?;
+    watch.on_measurement_start();
     let begun = Instant::now();
     let result = work()?;
     let lasted_ns = ns_between(begun, Instant::now());
-    watch.measuring_ends();
+    watch.on_measurement_end();
     let cost = watch.cost(1, None).ok_or("the server has ended")?;
     Ok((result, lasted_ns, (cost.user_ns + cost.system_ns) as f64))
 }

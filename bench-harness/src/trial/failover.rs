@@ -7,16 +7,16 @@
 //!   route.
 
 use super::probes::Prober;
-use super::{Figure, Stage, Trial, Values, ns_between};
+use super::{Metric, Stage, Trial, Values, ns_between};
 use crate::load::propagation::{WITHIN, repeat};
 use crate::load::{SingleClient, Target, tag};
 use std::error::Error;
 use std::thread;
 use std::time::{Duration, Instant};
 
-const NOTICED: Figure = Figure::new("noticed_ns", "until the connection is closed");
-const SUBSCRIBED: Figure = Figure::new("subscribed_ns", "until subscribed on another server");
-const RECEIVING: Figure = Figure::new("receiving_ns", "until a message arrives");
+const NOTICED: Metric = Metric::new("noticed_ns", "until the connection is closed");
+const SUBSCRIBED: Metric = Metric::new("subscribed_ns", "until subscribed on another server");
+const RECEIVING: Metric = Metric::new("receiving_ns", "until a message arrives");
 
 #[derive(Debug)]
 pub struct Failover;
@@ -26,7 +26,7 @@ impl Trial for Failover {
         "A server is killed, and its subscriber connects to another one.".to_owned()
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[NOTICED, SUBSCRIBED, RECEIVING]
     }
 

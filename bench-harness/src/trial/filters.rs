@@ -4,7 +4,7 @@
 //! one of the last site, so its cost is that of the search.
 
 use super::devices::{options, single, timed};
-use super::{Figure, Stage, Trial, Values};
+use super::{Metric, Stage, Trial, Values};
 use crate::record::Spread;
 use crate::report::quantity::counted;
 use crate::scenario::mqtt::Version;
@@ -12,10 +12,10 @@ use crate::wire::Wire;
 use crate::wire::mqtt::Options;
 use std::error::Error;
 
-const EACH: Figure = Figure::new("each_ns", "site/+/x, until the message of each site");
-const EACH_CPU: Figure = Figure::new("each_cpu_ns", "CPU for that");
-const ONE: Figure = Figure::new("one_ns", "site/+/alarm, until its only message");
-const ONE_CPU: Figure = Figure::new("one_cpu_ns", "CPU for that");
+const EACH: Metric = Metric::new("each_ns", "site/+/x, until the message of each site");
+const EACH_CPU: Metric = Metric::new("each_cpu_ns", "CPU for that");
+const ONE: Metric = Metric::new("one_ns", "site/+/alarm, until its only message");
+const ONE_CPU: Metric = Metric::new("one_cpu_ns", "CPU for that");
 
 /// Number of topics per site.
 const TOPICS: usize = 100;
@@ -38,7 +38,7 @@ impl Trial for Filters {
         )
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[EACH, EACH_CPU, ONE, ONE_CPU]
     }
 

@@ -4,8 +4,8 @@
 //! acknowledge a message, so a server cannot cheat by not running them.
 
 use super::requests::repeat_until_done;
-use super::{Figure, Stage, Trial, Values, ns_between};
-use crate::cost::Watch;
+use super::{Metric, Stage, Trial, Values, ns_between};
+use crate::cost::ProcessMonitor;
 use crate::load::jetstream::replicas;
 use crate::record::ServerCost;
 use crate::report::quantity::counted;
@@ -15,11 +15,11 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const CREATED: Figure = Figure::new("created_ns", "until all are created");
-const CPU: Figure = Figure::new("cpu_ns", "CPU in each second, all servers");
-const MEMORY: Figure = Figure::new("memory_bytes", "memory of a server");
-const EMPTY: Figure = Figure::new("empty_bytes", "memory of a server without streams");
-const KILLED: Figure = Figure::new("killed_ns", "until all acknowledge after kill -9");
+const CREATED: Metric = Metric::new("created_ns", "until all are created");
+const CPU: Metric = Metric::new("cpu_ns", "CPU in each second, all servers");
+const MEMORY: Metric = Metric::new("memory_bytes", "memory of a server");
+const EMPTY: Metric = Metric::new("empty_bytes", "memory of a server without streams");
+const KILLED: Metric = Metric::new("killed_ns", "until all acknowledge after kill -9");
 
 #[derive(Debug)]
 pub struct Idle {
@@ -44,7 +44,7 @@ impl Trial for Idle {
         )
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[CPU, MEMORY, EMPTY, CREATED, KILLED]
     }
 
@@ -108,10 +108,14 @@ impl Idle {
     fn cpu_ns_per_s(&self, stage: &Stage<'_>) -> Result<f64, Box<dyn Error>> {
         let mut watches = watches(stage)?;
         let begun = Instant::now();
-        watches.iter_mut().for_each(Watch::measuring_begins);
+        watches
+            .iter_mut()
+            .for_each(ProcessMonitor::on_measurement_start);
         sleep(self.duration, stage.stop);
         let lasted_s = begun.elapsed().as_secs_f64();
-        watches.iter_mut().for_each(Watch::measuring_ends);
+        watches
+            .iter_mut()
+            .for_each(ProcessMonitor::on_measurement_end);
         let cost = ServerCost::sum(watches.iter().map(|watch| watch.cost(1, None)));
         let cost = cost.ok_or("a server has ended")?;
         Ok((cost.user_ns + cost.system_ns) as f64 / lasted_s)
@@ -122,13 +126,21 @@ fn name(stream: u64) -> String {
     format!("IDLE_{stream}")
 }
 
-fn watches(stage: &Stage<'_>) -> std::io::Result<Vec<Watch>> {
-    stage.cluster.pids().into_iter().map(Watch::new).collect()
+fn watches(stage: &Stage<'_>) -> std::io::Result<Vec<ProcessMonitor>> {
+    stage
+        .cluster
+        .pids()
+        .into_iter()
+        .map(ProcessMonitor::new)
+        .collect()
 }
 
 fn mean_memory_bytes(stage: &Stage<'_>) -> std::io::Result<f64> {
     let watches = watches(stage)?;
-    let sum: u64 = watches.iter().map(Watch::memory_before_bytes).sum();
+    let sum: u64 = watches
+        .iter()
+        .map(ProcessMonitor::memory_before_bytes)
+        .sum();
     Ok(sum as f64 / watches.len() as f64)
 }
 

@@ -8,7 +8,7 @@
 //! - At the end, the stream must have all acknowledged messages.
 
 use super::writer::Writer;
-use super::{Figure, Stage, Trial, Values, ns_between};
+use super::{Metric, Stage, Trial, Values, ns_between};
 use crate::load::jetstream::{Api, replicas};
 use crate::report::quantity::counted;
 use std::error::Error;
@@ -16,9 +16,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
-const KILLED: Figure = Figure::new("killed_ns", "without acks after kill -9");
-const CAUGHT_UP: Figure = Figure::new("caught_up_ns", "start and catch up");
-const PAUSED: Figure = Figure::new("paused_ns", "without acks after SIGSTOP");
+const KILLED: Metric = Metric::new("killed_ns", "without acks after kill -9");
+const CAUGHT_UP: Metric = Metric::new("caught_up_ns", "start and catch up");
+const PAUSED: Metric = Metric::new("paused_ns", "without acks after SIGSTOP");
 
 #[derive(Debug)]
 pub struct LeaderLoss {
@@ -34,7 +34,7 @@ impl Trial for LeaderLoss {
         format!("A stream's leader is killed, and misses {missed}. Then the new one is paused.")
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[KILLED, PAUSED, CAUGHT_UP]
     }
 
@@ -111,11 +111,11 @@ fn wait_for_messages(stage: &Stage<'_>, position: usize, count: u64) -> Result<(
         if begun.elapsed() > CATCH_UP_WITHIN || stage.stop.load(Relaxed) {
             return Err(format!("the killed server does not catch up: {state}"));
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 const STREAM: &str = "FAILOVER";
 const WARM_UP_MESSAGES: u32 = 20;
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(300);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -5,18 +5,18 @@
 //! some.
 
 use super::fake_leaves::FakeLeaves;
-use super::{Figure, Stage, Trial, Values, ns_between};
-use crate::cost::Watch;
-use crate::load::{SingleClient, allow_files};
+use super::{Metric, Stage, Trial, Values, ns_between};
+use crate::cost::ProcessMonitor;
+use crate::load::{SingleClient, raise_file_limit};
 use crate::report::quantity::counted;
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-const CPU: Figure = Figure::new("cpu_ns", "CPU in each second");
-const MEMORY: Figure = Figure::new("memory_bytes", "memory");
-const EMPTY: Figure = Figure::new("empty_bytes", "memory without leaf nodes");
-const JOINED: Figure = Figure::new("joined_ns", "until all have joined");
-const BACK: Figure = Figure::new("back_ns", "until all are back after kill -9");
+const CPU: Metric = Metric::new("cpu_ns", "CPU in each second");
+const MEMORY: Metric = Metric::new("memory_bytes", "memory");
+const EMPTY: Metric = Metric::new("empty_bytes", "memory without leaf nodes");
+const JOINED: Metric = Metric::new("joined_ns", "until all have joined");
+const BACK: Metric = Metric::new("back_ns", "until all are back after kill -9");
 
 /// File descriptors that the generator or a hub needs in addition to one per leaf node.
 const OTHER_FILES: u64 = 256;
@@ -34,16 +34,17 @@ impl Trial for Leaves {
         format!("{leaves}, isolated, each with one subscription.")
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[CPU, MEMORY, EMPTY, JOINED, BACK]
     }
 
     fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
-        allow_files(self.count.into(), OTHER_FILES)?;
+        raise_file_limit(self.count.into(), OTHER_FILES)?;
         let address = stage.cluster.link_address(0);
         let pid = stage.cluster.pids()[0];
         let join = || FakeLeaves::join(address, self.count as usize, stage.stop);
-        let memory_bytes = || Watch::new(pid).map(|watch| watch.memory_before_bytes() as f64);
+        let memory_bytes =
+            || ProcessMonitor::new(pid).map(|watch| watch.memory_before_bytes() as f64);
         let mut values = vec![(EMPTY, memory_bytes()?)];
         let begun = Instant::now();
         let mut leaves = join()?;
@@ -70,11 +71,11 @@ impl Trial for Leaves {
 
 impl Leaves {
     fn cpu_ns_per_s(&self, pid: u32, leaves: &mut FakeLeaves<'_>) -> Result<f64, Box<dyn Error>> {
-        let mut watch = Watch::new(pid)?;
+        let mut watch = ProcessMonitor::new(pid)?;
         let begun = Instant::now();
-        watch.measuring_begins();
+        watch.on_measurement_start();
         leaves.idle(self.duration)?;
-        watch.measuring_ends();
+        watch.on_measurement_end();
         let cost = watch.cost(1, None).ok_or("the hub has ended")?;
         Ok((cost.user_ns + cost.system_ns) as f64 / begun.elapsed().as_secs_f64())
     }

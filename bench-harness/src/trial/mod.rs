@@ -70,7 +70,7 @@ pub trait Trial {
     /// What the trial does, as a sentence.
     fn about(&self) -> String;
     /// All metrics that the trial may report, in output order.
-    fn figures(&self) -> &'static [Figure];
+    fn figures(&self) -> &'static [Metric];
     /// Whether the servers need JetStream.
     fn has_streams(&self) -> bool {
         false
@@ -90,14 +90,14 @@ pub struct Stage<'a> {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Figure {
+pub struct Metric {
     /// The name in JSON, which ends with the unit: `_ns`, `_bytes`, `_per_s` or `_ratio`.
     key: &'static str,
     title: &'static str,
 }
 
 /// The measured metrics with their values.
-pub type Values = Vec<(Figure, f64)>;
+pub type Values = Vec<(Metric, f64)>;
 
 /// The settings of all rounds.
 #[derive(Debug)]
@@ -138,7 +138,7 @@ pub fn run(trial: &dyn Trial, plan: &Plan, stop: &AtomicBool) -> Result<Trials, 
             if stop.load(Relaxed) {
                 break 'rounds;
             }
-            let named = |(figure, value): (Figure, f64)| (figure.key.to_owned(), value);
+            let named = |(figure, value): (Metric, f64)| (figure.key.to_owned(), value);
             round.insert(
                 server.name.clone(),
                 values?.into_iter().map(named).collect(),
@@ -198,12 +198,12 @@ fn once(
 
 /// Computes each metric's ratios within each round. A value of zero has no ratio.
 fn ratios(
-    figures: &[Figure],
+    figures: &[Metric],
     rounds: &[Round],
     first: &str,
     other: &str,
 ) -> BTreeMap<String, Spread> {
-    let spread = |figure: &Figure| {
+    let spread = |figure: &Metric| {
         let ratio = |round| {
             let own = figure.of(round, first)?;
             let others = figure.of(round, other)?;
@@ -220,9 +220,9 @@ fn ratios(
     figures.iter().filter_map(spread).collect()
 }
 
-impl Figure {
-    const fn new(key: &'static str, title: &'static str) -> Figure {
-        Figure { key, title }
+impl Metric {
+    const fn new(key: &'static str, title: &'static str) -> Metric {
+        Metric { key, title }
     }
 
     fn is_rate(&self) -> bool {
@@ -249,7 +249,7 @@ mod tests {
             [side("first", first), side("other", other)].into()
         };
         let rounds = [round(1.0, 2.0), round(0.0, 9.0), round(10.0, 40.0)];
-        let figures = [Figure::new("a_ns", "a"), Figure::new("b_ns", "b")];
+        let figures = [Metric::new("a_ns", "a"), Metric::new("b_ns", "b")];
         let spread = Spread::of_ratios(&[2.0, 4.0]).unwrap();
         let expected = [("a_ns".to_owned(), spread)].into();
         assert_eq!(ratios(&figures, &rounds, "first", "other"), expected);
@@ -259,7 +259,7 @@ mod tests {
     fn of_a_rate_more_is_better() {
         let side = |name: &str, value| (name.to_owned(), [("a_per_s".to_owned(), value)].into());
         let rounds: [Round; 1] = [[side("first", 6.0), side("other", 2.0)].into()];
-        let all = ratios(&[Figure::new("a_per_s", "a")], &rounds, "first", "other");
+        let all = ratios(&[Metric::new("a_per_s", "a")], &rounds, "first", "other");
         assert_eq!(all["a_per_s"], Spread::of(&[3.0]).unwrap());
     }
 }

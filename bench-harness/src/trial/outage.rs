@@ -1,6 +1,6 @@
 //! Measures how quickly a real leaf node reconnects after a long outage of its hub.
 
-use super::{Figure, Stage, Trial, Values, ns_between};
+use super::{Metric, Stage, Trial, Values, ns_between};
 use crate::load::{propagation, tag};
 use crate::report::quantity::seconds;
 use std::error::Error;
@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
-const BACK: Figure = Figure::new("back_ns", "from the hub's return until messages pass");
+const BACK: Metric = Metric::new("back_ns", "from the hub's return until messages pass");
 
 /// The position of the hub in the cluster.
 const HUB: usize = 1;
@@ -25,7 +25,7 @@ impl Trial for Outage {
         format!("The hub is killed, and started again after {duration}.")
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[BACK]
     }
 

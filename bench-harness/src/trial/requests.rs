@@ -29,7 +29,7 @@ pub(super) fn repeat_until_done(
     while done < count {
         let now = Instant::now();
         waiting.retain(|&number, sent| {
-            let is_overdue = now - *sent > ANSWER_WITHIN;
+            let is_overdue = now - *sent > RESPONSE_TIMEOUT;
             refused.extend(is_overdue.then_some((number, now)));
             !is_overdue
         });
@@ -79,5 +79,5 @@ fn refusal(message: &Message<'_>) -> Option<String> {
 const WINDOW: usize = 128;
 const TICK: Duration = Duration::from_millis(10);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(60);

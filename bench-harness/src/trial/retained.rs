@@ -2,7 +2,7 @@
 //! to get one or all of them. Each must arrive once and unchanged.
 
 use super::devices::{MEMORY, memory_bytes, options, single, timed};
-use super::{Figure, Stage, Trial, Values, ns_between};
+use super::{Metric, Stage, Trial, Values, ns_between};
 use crate::report::quantity::counted;
 use crate::scenario::mqtt::Version;
 use crate::wire::Wire;
@@ -10,11 +10,11 @@ use crate::wire::mqtt::Options;
 use std::error::Error;
 use std::time::Instant;
 
-const STORED: Figure = Figure::new("stored_ns", "until all are acknowledged");
-const ONE_P50: Figure = Figure::new("one_p50_ns", "from SUBSCRIBE to one message, p50");
-const ONE_P99: Figure = Figure::new("one_p99_ns", "the same, p99");
-const ALL: Figure = Figure::new("all_ns", "from SUBSCRIBE with # to the last message");
-const ALL_CPU: Figure = Figure::new("all_cpu_ns", "CPU for that");
+const STORED: Metric = Metric::new("stored_ns", "until all are acknowledged");
+const ONE_P50: Metric = Metric::new("one_p50_ns", "from SUBSCRIBE to one message, p50");
+const ONE_P99: Metric = Metric::new("one_p99_ns", "the same, p99");
+const ALL: Metric = Metric::new("all_ns", "from SUBSCRIBE with # to the last message");
+const ALL_CPU: Metric = Metric::new("all_cpu_ns", "CPU for that");
 
 /// Number of sequential single-topic subscriptions to time.
 const SAMPLES: usize = 1000;
@@ -31,7 +31,7 @@ impl Trial for Retained {
         format!("{messages}, published with QoS 1 and read with QoS 0.")
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[STORED, MEMORY, ONE_P50, ONE_P99, ALL, ALL_CPU]
     }
 

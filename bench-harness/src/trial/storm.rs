@@ -7,8 +7,8 @@
 //!   average.
 
 use super::probes::Prober;
-use super::{Figure, Stage, Trial, Values, bystanders, ns_between};
-use crate::cost::Watch;
+use super::{Metric, Stage, Trial, Values, bystanders, ns_between};
+use crate::cost::ProcessMonitor;
 use crate::load::{SingleClient, Target};
 use crate::record::ServerCost;
 use crate::report::quantity::counted;
@@ -17,14 +17,14 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Instant;
 
-const KNOWN: Figure = Figure::new("known_ns", "until the remote server delivers");
-const CPU: Figure = Figure::new("cpu_ns", "CPU per subscription, all servers");
-const REMOTE_CPU: Figure = Figure::new("remote_cpu_ns", "CPU per subscription, remote server");
-const REMOTE_MEMORY: Figure = Figure::new("remote_memory_bytes", "memory per remote subscription");
-const GONE: Figure = Figure::new("gone_ns", "until they are gone there");
-const P99_QUIET: Figure = Figure::new("p99_quiet_ns", "p99 of bystanders, before");
-const P99_COMING: Figure = Figure::new("p99_coming_ns", "p99 of bystanders, while they come");
-const P99_GOING: Figure = Figure::new("p99_going_ns", "p99 of bystanders, while they go");
+const KNOWN: Metric = Metric::new("known_ns", "until the remote server delivers");
+const CPU: Metric = Metric::new("cpu_ns", "CPU per subscription, all servers");
+const REMOTE_CPU: Metric = Metric::new("remote_cpu_ns", "CPU per subscription, remote server");
+const REMOTE_MEMORY: Metric = Metric::new("remote_memory_bytes", "memory per remote subscription");
+const GONE: Metric = Metric::new("gone_ns", "until they are gone there");
+const P99_QUIET: Metric = Metric::new("p99_quiet_ns", "p99 of bystanders, before");
+const P99_COMING: Metric = Metric::new("p99_coming_ns", "p99 of bystanders, while they come");
+const P99_GOING: Metric = Metric::new("p99_going_ns", "p99 of bystanders, while they go");
 
 const SAMPLES: usize = 128;
 /// The positions of the two servers in the cluster.
@@ -62,7 +62,7 @@ impl Trial for Storm {
         }
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[
             KNOWN,
             CPU,
@@ -79,7 +79,7 @@ impl Trial for Storm {
         let remote = stage.cluster.target.others[REMOTE - 1].clone();
         let mut values = Values::new();
         self.observed(&remote, P99_QUIET, &mut values, |_| Ok(()))?;
-        let subscriber = self.come(stage, &remote, &mut values)?;
+        let subscriber = self.create_interest(stage, &remote, &mut values)?;
         let mut prober = Prober::open(&remote, stage.stop)?;
         self.observed(&remote, P99_GOING, &mut values, |values| {
             let begun = Instant::now();
@@ -97,7 +97,7 @@ impl Trial for Storm {
 
 impl Storm {
     /// Creates the subscriptions, and returns their client once the remote server knows them.
-    fn come(
+    fn create_interest(
         &self,
         stage: &mut Stage<'_>,
         remote: &Target,
@@ -106,7 +106,7 @@ impl Storm {
         let cluster = &mut stage.cluster;
         let stop = stage.stop;
         let subscribe = || SingleClient::open(&cluster.target, "storm", self.patterns.clone());
-        let idle_bytes = Watch::new(cluster.servers[REMOTE].pid())?.memory_before_bytes();
+        let idle_bytes = ProcessMonitor::new(cluster.servers[REMOTE].pid())?.memory_before_bytes();
         let mut subscriber = None;
         if self.is_joining {
             cluster.servers[REMOTE].kill();
@@ -114,9 +114,11 @@ impl Storm {
             cluster.servers[REMOTE].spawn_again(stage.cores)?;
         }
         let spawned = Instant::now();
-        let watches = cluster.pids().into_iter().map(Watch::new);
+        let watches = cluster.pids().into_iter().map(ProcessMonitor::new);
         let mut watches = watches.collect::<Result<Vec<_>, _>>()?;
-        watches.iter_mut().for_each(Watch::measuring_begins);
+        watches
+            .iter_mut()
+            .for_each(ProcessMonitor::on_measurement_start);
         cluster.servers[REMOTE].wait_until_ready(stage.server)?;
         let mut prober = Prober::open(remote, stop)?;
         let subscriber = self.observed(remote, P99_COMING, values, |values| {
@@ -126,7 +128,9 @@ impl Storm {
             };
             prober.wait_until_delivered(&self.samples(samples), &mut subscriber)?;
             values.push((KNOWN, ns_between(begun, Instant::now())));
-            watches.iter_mut().for_each(Watch::measuring_ends);
+            watches
+                .iter_mut()
+                .for_each(ProcessMonitor::on_measurement_end);
             Ok(subscriber)
         })?;
         values.extend(
@@ -137,9 +141,9 @@ impl Storm {
     }
 
     /// `idle_bytes`: the memory of the remote server without the subscriptions.
-    fn costs(&self, watches: &[Watch], idle_bytes: u64) -> Option<[(Figure, f64); 3]> {
+    fn costs(&self, watches: &[ProcessMonitor], idle_bytes: u64) -> Option<[(Metric, f64); 3]> {
         let count = self.patterns.len() as u64;
-        let cost = |watch: &Watch| watch.cost(count, None);
+        let cost = |watch: &ProcessMonitor| watch.cost(count, None);
         let all = ServerCost::sum(watches.iter().map(cost))?;
         let remote = cost(&watches[REMOTE])?;
         let grown_bytes = remote.memory_peak_bytes.saturating_sub(idle_bytes);
@@ -154,7 +158,7 @@ impl Storm {
     fn observed<T>(
         &self,
         remote: &Target,
-        figure: Figure,
+        figure: Metric,
         values: &mut Values,
         event: impl FnOnce(&mut Values) -> Result<T, Box<dyn Error>>,
     ) -> Result<T, Box<dyn Error>> {

@@ -5,7 +5,7 @@
 //! durable must resume after the last message, so a server cannot cheat by ignoring acks.
 
 use super::devices::timed;
-use super::{Figure, Stage, Trial, Values};
+use super::{Metric, Stage, Trial, Values};
 use crate::load::SingleClient;
 use crate::report::quantity::counted;
 use crate::wire::streaming::{
@@ -17,10 +17,10 @@ use std::error::Error;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-const PUBLISH: Figure = Figure::new("publish_ns", "publishing, time for each message");
-const PUBLISH_CPU: Figure = Figure::new("publish_cpu_ns", "CPU for that");
-const CONSUME: Figure = Figure::new("consume_ns", "consuming, time for each message");
-const CONSUME_CPU: Figure = Figure::new("consume_cpu_ns", "CPU for that");
+const PUBLISH: Metric = Metric::new("publish_ns", "publishing, time for each message");
+const PUBLISH_CPU: Metric = Metric::new("publish_cpu_ns", "CPU for that");
+const CONSUME: Metric = Metric::new("consume_ns", "consuming, time for each message");
+const CONSUME_CPU: Metric = Metric::new("consume_cpu_ns", "CPU for that");
 
 const CLIENT: &str = "bench";
 const CHANNEL: &str = "bench";
@@ -57,7 +57,7 @@ impl Trial for Streaming {
         )
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[PUBLISH, PUBLISH_CPU, CONSUME, CONSUME_CPU]
     }
 

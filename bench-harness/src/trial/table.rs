@@ -1,6 +1,6 @@
 //! Formats trials for the terminal: one line per metric, with the medians of the rounds.
 
-use super::{Figure, Trial};
+use super::{Metric, Trial};
 use crate::columns::{Row, align};
 use crate::record::{Spread, Trials};
 use crate::report::difference::Difference;
@@ -39,7 +39,7 @@ pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
 }
 
 /// Returns `None` if the metric was not measured for the first server.
-fn row(figure: &Figure, trials: &Trials) -> Option<Row> {
+fn row(figure: &Metric, trials: &Trials) -> Option<Row> {
     let show = match figure.key.rsplit('_').next() {
         _ if figure.is_rate() => rate,
         Some("bytes") => bytes,

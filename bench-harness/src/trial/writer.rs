@@ -101,7 +101,7 @@ impl<'a> Writer<'a> {
         while self.receive(0)?.all > 0 {}
         let mut ledgers = [&mut self.ledger];
         // Messages for a paused leader may arrive after any number of later ones.
-        let mut comparison = Comparison::new(&mut ledgers).with_overtaking(usize::MAX);
+        let mut comparison = Comparison::new(&mut ledgers).with_reorder_window(usize::MAX);
         jetstream::read(&mut self.api, self.stream, &mut |stored| {
             comparison.note(stored)
         })?;

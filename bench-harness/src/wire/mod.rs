@@ -2,7 +2,7 @@
 //!
 //! - A driver ([`Wire`]) holds the state of one connection. It never blocks and reads no clock.
 //! - Callers use NATS subjects and patterns (`a.b`, `*`, `>`). A driver translates them to its
-//!   protocol, and its events use the translated form ([`Wire::spelled`]).
+//!   protocol, and its events use the translated form ([`Wire::native_subject`]).
 //! - A server responds to a flush only after everything sent before it, so the response means that
 //!   all subscriptions and publishes have been handled.
 
@@ -138,7 +138,7 @@ pub trait Wire: Sized + Send + 'static {
     }
 
     /// Converts a subject, or a prefix of one, to the form used in the protocol's events.
-    fn spelled(subject: Vec<u8>) -> Vec<u8> {
+    fn native_subject(subject: Vec<u8>) -> Vec<u8> {
         subject
     }
 

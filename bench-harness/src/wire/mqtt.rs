@@ -5,8 +5,8 @@
 //!   broker's version topic, which most brokers publish as a retained message. The response to a
 //!   ping ends its handshake.
 //! - In topics, `/` replaces the dot of subjects, `+` replaces `*`, and `#` replaces `>`.
-//!   Deliveries keep their topics ([`Wire::spelled`]), because translating each back would cost
-//!   more than the rest of `parse`.
+//!   Deliveries keep their topics ([`Wire::native_subject`]), because translating each back would
+//!   cost more than the rest of `parse`.
 //! - With QoS 0, nothing is acknowledged, and a server may drop messages. Only verification detects
 //!   that. With QoS 2, the driver does not suppress repeated deliveries.
 //! - The default keep-alive time is longer than any run, so idle connections need no pings.
@@ -139,13 +139,13 @@ impl Wire for Mqtt {
         loop {
             let rest = &received[consumed..];
             let state = match packet(rest, &self.options) {
-                Err(Stop::Incomplete) if self.may_be_acceptance(rest) => {
+                Err(Stop::Incomplete) if self.could_be_connack(rest) => {
                     return (consumed, Handshake::More);
                 }
                 Err(_) => Handshake::WrongProtocol,
                 Ok(packet) => {
                     consumed += packet.length;
-                    self.shake_packet(&packet, out)
+                    self.handle_handshake_packet(&packet, out)
                 }
             };
             if state != Handshake::More {
@@ -199,7 +199,7 @@ impl Wire for Mqtt {
         mem::take(&mut self.acknowledged)
     }
 
-    fn spelled(mut subject: Vec<u8>) -> Vec<u8> {
+    fn native_subject(mut subject: Vec<u8>) -> Vec<u8> {
         slash(&mut subject);
         subject
     }
@@ -316,16 +316,16 @@ impl Mqtt {
 
     /// Whether `received` could be the start of a CONNACK, or one was already received. If not, the
     /// server uses another protocol.
-    fn may_be_acceptance(&self, received: &[u8]) -> bool {
+    fn could_be_connack(&self, received: &[u8]) -> bool {
         // In version 5, the length varies.
         let known = if self.options.is_version_5 { 1 } else { 2 };
         let beginning = &received[..received.len().min(known)];
         self.is_accepted || [CONNACK, 2].starts_with(beginning)
     }
 
-    fn shake_packet(&mut self, packet: &Packet<'_>, out: &mut Vec<u8>) -> Handshake {
+    fn handle_handshake_packet(&mut self, packet: &Packet<'_>, out: &mut Vec<u8>) -> Handshake {
         match (packet.first, self.is_accepted) {
-            (CONNACK, false) => self.shake_acceptance(packet.body, out),
+            (CONNACK, false) => self.handle_connack(packet.body, out),
             (PINGRESP, true) => Handshake::Ready(Greeting {
                 version: self
                     .version
@@ -347,7 +347,7 @@ impl Mqtt {
         }
     }
 
-    fn shake_acceptance(&mut self, body: &[u8], out: &mut Vec<u8>) -> Handshake {
+    fn handle_connack(&mut self, body: &[u8], out: &mut Vec<u8>) -> Handshake {
         let unable = |what: &str| Handshake::Unable(what.to_owned());
         let refused = |why: &str| Handshake::Refused(why.to_owned());
         match &body[..2] {

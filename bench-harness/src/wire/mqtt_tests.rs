@@ -170,7 +170,7 @@ fn says_where_a_payload_stands() {
     let place = mqtt().publish(&mut out, b"a.b", None, b"1.2");
     assert_eq!(out, b"before\x30\x08\0\x03a/b1.2");
     assert_eq!(&out[place..], b"1.2");
-    assert_eq!(Mqtt::spelled(b"a.b.c".to_vec()), b"a/b/c");
+    assert_eq!(Mqtt::native_subject(b"a.b.c".to_vec()), b"a/b/c");
 }
 
 #[test]

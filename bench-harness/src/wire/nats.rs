@@ -67,7 +67,7 @@ impl Wire for Nats {
         loop {
             let rest = &received[consumed..];
             let state = match line_of(rest) {
-                Some(line) => match self.shake_line(line, out) {
+                Some(line) => match self.handle_handshake_line(line, out) {
                     Handshake::WrongProtocol => Handshake::WrongProtocol,
                     state => {
                         consumed += line.len() + 2;
@@ -184,12 +184,12 @@ impl Nats {
         could_begin(received) || self.credentials.is_leaf && leaf::could_begin(received)
     }
 
-    fn shake_line(&mut self, line: &[u8], out: &mut Vec<u8>) -> Handshake {
+    fn handle_handshake_line(&mut self, line: &[u8], out: &mut Vec<u8>) -> Handshake {
         if self.credentials.is_leaf && leaf::is_interest(line) {
             return Handshake::More;
         }
         if let Some(info) = line.strip_prefix(b"INFO ") {
-            return self.shake_info(info, out);
+            return self.handle_info(info, out);
         }
         if let Some(error) = line.strip_prefix(b"-ERR") {
             return Handshake::Refused(unquoted(error));
@@ -204,7 +204,7 @@ impl Nats {
         }
     }
 
-    fn shake_info(&mut self, info: &[u8], out: &mut Vec<u8>) -> Handshake {
+    fn handle_info(&mut self, info: &[u8], out: &mut Vec<u8>) -> Handshake {
         let Ok(info) = serde_json::from_slice::<Value>(info) else {
             return Handshake::WrongProtocol;
         };

@@ -77,7 +77,7 @@ impl Wire for Resp {
         let mut consumed = 0;
         loop {
             let mut reader = Reader::new(&received[consumed..]);
-            let state = match self.shake_answer(&mut reader) {
+            let state = match self.handle_handshake_reply(&mut reader) {
                 Ok(state) => {
                     consumed += reader.place;
                     state
@@ -133,7 +133,7 @@ impl Wire for Resp {
 
 impl Resp {
     /// Reads the reply to AUTH, then the reply to INFO.
-    fn shake_answer(&mut self, reader: &mut Reader<'_>) -> Result<Handshake, Stop> {
+    fn handle_handshake_reply(&mut self, reader: &mut Reader<'_>) -> Result<Handshake, Stop> {
         let line = reader.peek()?;
         if let Some(error) = line.strip_prefix(b"-") {
             reader.line()?;

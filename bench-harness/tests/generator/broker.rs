@@ -2,7 +2,7 @@
 
 use crate::command::{Ran, bench, finished, trunkline};
 use bench_harness::Record;
-use bench_harness::server::{Server, ServerTable, Started};
+use bench_harness::server::{RunningServer, Server, ServerTable};
 use serde_json::Value;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -23,13 +23,14 @@ pub(crate) fn configured(name: &str, folder: &Path, config: &str) -> Server {
     server
 }
 
-pub(crate) fn start(name: &str, folder: &Path, config: &str) -> Started {
-    Started::start(&configured(name, folder, config), &[]).unwrap_or_else(|error| panic!("{error}"))
+pub(crate) fn start(name: &str, folder: &Path, config: &str) -> RunningServer {
+    RunningServer::start(&configured(name, folder, config), &[])
+        .unwrap_or_else(|error| panic!("{error}"))
 }
 
-pub(crate) fn start_with_jetstream(name: &str, folder: &Path, config: &str) -> Started {
+pub(crate) fn start_with_jetstream(name: &str, folder: &Path, config: &str) -> RunningServer {
     let server = configured(name, folder, config).with_jetstream();
-    Started::start(&server, &[]).unwrap_or_else(|error| panic!("{error}"))
+    RunningServer::start(&server, &[]).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Sends one request to the JetStream API, without logging in.

@@ -51,7 +51,7 @@ fn a_server_that_refuses_the_password() {
     server.flags = ["--user", "me", "--pass", "right"]
         .map(ToOwned::to_owned)
         .to_vec();
-    let started = bench_harness::server::Started::start(&server, &[]).unwrap();
+    let started = bench_harness::server::RunningServer::start(&server, &[]).unwrap();
     let address = started.address.to_string();
     let text = refused(&[
         "run",

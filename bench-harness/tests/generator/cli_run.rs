@@ -158,7 +158,7 @@ fn requests_are_answered_and_counted_as_round_trips() {
 
 #[test]
 fn a_running_servers_process_is_found_by_its_port() {
-    let server = bench_harness::server::Started::start(
+    let server = bench_harness::server::RunningServer::start(
         bench_harness::server::ServerTable::built_in()
             .named("nats-server")
             .unwrap(),

@@ -4,13 +4,13 @@ use crate::broker::start;
 use crate::command::{Ran, SHORT, ran};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bench_harness::server::Started;
+use bench_harness::server::RunningServer;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use std::fs;
 use tempfile::TempDir;
 
-fn run(server: &Started, arguments: &[&str]) -> Ran {
+fn run(server: &RunningServer, arguments: &[&str]) -> Ran {
     let address = server.address.to_string();
     ran(&[&["run", "--server", &address][..], &SHORT, arguments].concat())
 }

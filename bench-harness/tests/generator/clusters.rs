@@ -3,12 +3,12 @@
 use crate::command::{ran, ran_line, refusal, result};
 use bench_harness::load::Credentials;
 use bench_harness::record::Trials;
-use bench_harness::server::{Cluster, ServerTable, Started, Topology};
+use bench_harness::server::{Cluster, RunningServer, ServerTable, Topology};
 use bench_harness::{Comparison, Record};
 use std::fs;
 use std::sync::atomic::AtomicBool;
 
-fn addresses(servers: &[Started]) -> String {
+fn addresses(servers: &[RunningServer]) -> String {
     let addresses = servers.iter().map(|server| server.address.to_string());
     addresses.collect::<Vec<_>>().join(",")
 }
@@ -108,7 +108,7 @@ fn a_running_cluster_is_loaded_and_all_its_processes_are_measured() {
 fn servers_without_routes_are_refused() {
     let table = ServerTable::built_in();
     let server = table.named("nats-server").unwrap();
-    let servers = [(); 2].map(|()| Started::start(server, &[]).unwrap());
+    let servers = [(); 2].map(|()| RunningServer::start(server, &[]).unwrap());
     let text = refusal(&format!("run --server {}", addresses(&servers)));
     assert!(text.contains("Are they one cluster?"), "{text}");
 }

@@ -118,7 +118,7 @@ fn reads_the_same_from_any_pieces<W: Served>(
         bytes.extend_from_slice(between);
         expected.push(Read::Other(between.len()));
         W::delivery(&mut bytes, subject, payload);
-        let subject = W::spelled(subject.clone().into_bytes());
+        let subject = W::native_subject(subject.clone().into_bytes());
         expected.push(Read::Delivery(subject, payload.clone()));
     }
     assert_eq!(read_in_pieces::<W>(&bytes, pieces), expected);

@@ -5,9 +5,9 @@ use crate::drivers::{
 };
 use bench_harness::load::Protocol;
 use bench_harness::scenario::{Exchange, Rate, Scenario, Sharing, Size};
-use bench_harness::server::Started;
+use bench_harness::server::RunningServer;
 
-fn mosquitto() -> Started {
+fn mosquitto() -> RunningServer {
     started(&server("mosquitto"))
 }
 

@@ -6,14 +6,14 @@ use crate::drivers::{
 };
 use bench_harness::load::{Observer, Progress, Protocol};
 use bench_harness::scenario::{Exchange, Length, Rate, Scenario, Sharing, Size};
-use bench_harness::server::{Server, Started};
+use bench_harness::server::{RunningServer, Server};
 use rustix::process::{Pid, Signal, kill_process};
 
-fn redis() -> Started {
+fn redis() -> RunningServer {
     started(&server("redis"))
 }
 
-fn redis_with(flags: &[&str]) -> Started {
+fn redis_with(flags: &[&str]) -> RunningServer {
     let mut redis: Server = server("redis");
     redis.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     // Redis answers a ping before authentication, but with an error.
@@ -189,11 +189,11 @@ fn features_that_redis_lacks_are_refused_before_the_run() {
 struct Ender(Pid);
 
 impl Observer for Ender {
-    fn measuring_begins(&mut self) {
+    fn on_measurement_start(&mut self) {
         kill_process(self.0, Signal::KILL).unwrap();
     }
     fn progress(&mut self, _progress: Progress<'_>) {}
-    fn measuring_ends(&mut self) {}
+    fn on_measurement_end(&mut self) {}
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::broker::{api, await_measurement, configured, record_of, spawn, start_with_jetstream};
 use crate::command::finished;
 use bench_harness::load::Credentials;
-use bench_harness::server::{Cluster, Server, Started};
+use bench_harness::server::{Cluster, RunningServer, Server};
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const LAME_DUCK: &str = r#"lame_duck_grace_period: "100ms", lame_duck_duration: "30s""#;
 
-fn pid_of(server: &Started) -> Pid {
+fn pid_of(server: &RunningServer) -> Pid {
     Pid::from_raw(server.pid().try_into().unwrap()).unwrap()
 }
 

@@ -6,7 +6,7 @@ use crate::engine::{few, run_on, target};
 use bench_harness::Scenario;
 use bench_harness::load::{LoadError, Target};
 use bench_harness::scenario::Rate;
-use bench_harness::server::{Server, ServerTable, Started};
+use bench_harness::server::{RunningServer, Server, ServerTable};
 
 fn server(name: &str) -> Server {
     let mut server = ServerTable::built_in().named(name).unwrap().clone();
@@ -16,8 +16,8 @@ fn server(name: &str) -> Server {
     server
 }
 
-fn start(name: &str) -> Started {
-    Started::start(&server(name), &[]).unwrap_or_else(|error| panic!("{error}"))
+fn start(name: &str) -> RunningServer {
+    RunningServer::start(&server(name), &[]).unwrap_or_else(|error| panic!("{error}"))
 }
 
 #[test]

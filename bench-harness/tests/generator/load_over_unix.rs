@@ -5,13 +5,13 @@ use crate::engine::{few, run_on, target};
 use bench_harness::Scenario;
 use bench_harness::load::{Address, Target};
 use bench_harness::scenario::Rate;
-use bench_harness::server::{ServerTable, Started};
+use bench_harness::server::{RunningServer, ServerTable};
 
-fn start() -> Started {
+fn start() -> RunningServer {
     let table = ServerTable::built_in();
     let mut server = table.named("trunkline-unix").unwrap().clone();
     server.binary = Some(trunkline().into());
-    Started::start(&server, &[]).unwrap_or_else(|error| panic!("{error}"))
+    RunningServer::start(&server, &[]).unwrap_or_else(|error| panic!("{error}"))
 }
 
 #[test]

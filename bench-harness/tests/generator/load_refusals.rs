@@ -5,7 +5,7 @@ use crate::engine::{Notes, few, run, run_on, target};
 use bench_harness::Scenario;
 use bench_harness::load::{self, Credentials, Settings, Target};
 use bench_harness::scenario::Size;
-use bench_harness::server::{Server, ServerTable, Started, free_port};
+use bench_harness::server::{RunningServer, Server, ServerTable, free_port};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::AtomicBool;
@@ -36,13 +36,13 @@ fn speaker(said: &'static [u8]) -> SocketAddr {
     address
 }
 
-fn guarded(flags: &[&str]) -> Started {
+fn guarded(flags: &[&str]) -> RunningServer {
     let mut server: Server = ServerTable::built_in()
         .named("nats-server")
         .unwrap()
         .clone();
     server.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-    Started::start(&server, &[]).unwrap_or_else(|error| panic!("{error}"))
+    RunningServer::start(&server, &[]).unwrap_or_else(|error| panic!("{error}"))
 }
 
 #[test]

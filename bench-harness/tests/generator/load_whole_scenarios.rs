@@ -8,16 +8,16 @@ use bench_harness::record::Verdict;
 use bench_harness::scenario::file::ScenarioFile;
 use bench_harness::scenario::subjects::deliveries;
 use bench_harness::scenario::{Exchange, Length, Pick, Rate, Share, Sharing, Size, Subjects};
-use bench_harness::server::{ServerTable, Started};
+use bench_harness::server::{RunningServer, ServerTable};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-fn servers() -> Vec<Started> {
+fn servers() -> Vec<RunningServer> {
     let start = |name: &str| {
         let mut server = ServerTable::built_in().named(name).unwrap().clone();
         if name == "trunkline" {
             server.binary = Some(command::trunkline().into());
         }
-        Started::start(&server, &[]).unwrap_or_else(|error| panic!("{error}"))
+        RunningServer::start(&server, &[]).unwrap_or_else(|error| panic!("{error}"))
     };
     vec![start("nats-server"), start("trunkline")]
 }
@@ -226,8 +226,8 @@ fn the_observer_is_called_once_for_beginning_and_end() {
 struct Impatient<'a>(Phase, &'a AtomicBool);
 
 impl Observer for Impatient<'_> {
-    fn measuring_begins(&mut self) {}
-    fn measuring_ends(&mut self) {}
+    fn on_measurement_start(&mut self) {}
+    fn on_measurement_end(&mut self) {}
     fn progress(&mut self, progress: Progress<'_>) {
         if progress.phase == self.0 && progress.interval.is_some() {
             self.1.store(true, Relaxed);

@@ -2,7 +2,7 @@
 //! behind.
 
 use crate::command::trunkline;
-use bench_harness::server::{Server, ServerTable, Started};
+use bench_harness::server::{RunningServer, Server, ServerTable};
 use std::net::TcpStream;
 use std::path::Path;
 
@@ -11,7 +11,7 @@ fn server(name: &str) -> Server {
 }
 
 fn starts_and_ends(server: &Server) {
-    let started = Started::start(server, &[0]).unwrap_or_else(|error| panic!("{error}"));
+    let started = RunningServer::start(server, &[0]).unwrap_or_else(|error| panic!("{error}"));
     let address = started.address;
     let pid = started.pid();
     assert!(address.ip().is_loopback());
@@ -65,7 +65,7 @@ fn a_server_that_never_answers_is_given_up_and_ended() {
         .map(ToOwned::to_owned)
         .to_vec();
     server.ready.within = "2500ms".parse().unwrap();
-    let text = Started::start(&server, &[]).unwrap_err().to_string();
+    let text = RunningServer::start(&server, &[]).unwrap_err().to_string();
     assert!(
         text.contains("did not accept clients within 2.5 s"),
         "{text}"

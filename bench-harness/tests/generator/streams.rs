@@ -2,7 +2,7 @@
 
 use crate::command::{bench, example, ran, trunkline};
 use bench_harness::Comparison;
-use bench_harness::server::{ServerTable, Started};
+use bench_harness::server::{RunningServer, ServerTable};
 use std::fs;
 
 const SCENARIOS: &str = "
@@ -208,7 +208,7 @@ fn a_run_says_what_it_verified() {
 #[test]
 fn a_server_without_streams_is_told_how_to_start() {
     let table = ServerTable::built_in();
-    let server = Started::start(table.named("nats-server").unwrap(), &[]).unwrap();
+    let server = RunningServer::start(table.named("nats-server").unwrap(), &[]).unwrap();
     let address = server.address.to_string();
     let ran = ran(&["run", "stream-publish-1", "--server", &address]);
     assert_eq!(ran.code, Some(2), "{ran:?}");

@@ -38,15 +38,17 @@ enum Entry {
 }
 
 /// The reason for rejecting a JWT. It never quotes the JWT.
-type Fault = &'static str;
+type RejectReason = &'static str;
 
-const WRONG_TYPE: Fault = "invalid type";
+const WRONG_TYPE: RejectReason = "invalid type";
 
 /// Normalizes the top-level fields of a JWT header or payload.
 ///
 /// # Errors
 /// If a value has the wrong type, or a repeated field is ambiguous.
-pub(super) fn canonical(fields: Vec<(String, Written)>) -> Result<Map<String, Value>, Fault> {
+pub(super) fn canonical(
+    fields: Vec<(String, Written)>,
+) -> Result<Map<String, Value>, RejectReason> {
     let mut object = Map::new();
     // At the top level, `sub` is the JWT's subject rather than a permissions object.
     add_fields(&mut object, fields, |_| Shape::Other)?;
@@ -78,7 +80,7 @@ fn add_fields(
     object: &mut Map<String, Value>,
     fields: Vec<(String, Written)>,
     shape_of: fn(&str) -> Shape,
-) -> Result<(), Fault> {
+) -> Result<(), RejectReason> {
     for (key, written) in fields {
         let name = fold(&key);
         let shape = shape_of(&name);
@@ -95,7 +97,7 @@ fn add_fields(
 }
 
 /// Normalizes a field's value, merging it with the `earlier` value if the field is repeated.
-fn read(written: Written, shape: Shape, earlier: Option<Value>) -> Result<Value, Fault> {
+fn read(written: Written, shape: Shape, earlier: Option<Value>) -> Result<Value, RejectReason> {
     let kind_before = earlier.as_ref().map(discriminant);
     let mut object = match earlier {
         Some(Value::Object(object)) => object,
@@ -140,7 +142,7 @@ fn read(written: Written, shape: Shape, earlier: Option<Value>) -> Result<Value,
 
 impl Entry {
     /// Normalizes a map value. `null` yields an entry with the zero value.
-    fn read(self, written: Written) -> Result<Value, Fault> {
+    fn read(self, written: Written) -> Result<Value, RejectReason> {
         let (shape, zero) = match self {
             Entry::Number => (Shape::Other, Value::from(0)),
             Entry::Object => (Shape::Object, Value::Object(Map::new())),

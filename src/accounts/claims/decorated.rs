@@ -4,16 +4,16 @@
 /// lines.
 pub fn token_in(text: &str) -> &str {
     let text = text.trim_start_matches('\u{feff}');
-    between_borders(text).next().unwrap_or_else(|| text.trim())
+    delimited_lines(text).next().unwrap_or_else(|| text.trim())
 }
 
 /// Returns the nkey seed of a `.creds` file, which follows the JWT.
 pub fn seed_in(text: &str) -> Option<&str> {
-    between_borders(text.trim_start_matches('\u{feff}')).nth(1)
+    delimited_lines(text.trim_start_matches('\u{feff}')).nth(1)
 }
 
 /// Yields each JWT or seed that directly follows a line of dashes.
-fn between_borders(text: &str) -> impl Iterator<Item = &str> {
+fn delimited_lines(text: &str) -> impl Iterator<Item = &str> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let is_border = |line: &str| line.starts_with("---") && line.ends_with("---");
     let is_token = move |line: &str| {

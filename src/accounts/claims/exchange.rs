@@ -349,7 +349,7 @@ fn overlap<'a>(subjects: impl Iterator<Item = &'a str>) -> Option<(&'a str, &'a 
         return Some((*twice, *twice));
     }
     let wide = subjects.iter().filter(|subject| has_wildcards(subject));
-    for outer in wide.take(WIDE_MAX) {
+    for outer in wide.take(WILDCARD_SUBJECTS_MAX) {
         let mut others = subjects.iter().filter(|inner| *inner != outer);
         if let Some(inner) = others.find(|inner| is_contained(inner, outer)) {
             return Some((*inner, *outer));
@@ -360,7 +360,7 @@ fn overlap<'a>(subjects: impl Iterator<Item = &'a str>) -> Option<(&'a str, &'a 
 
 /// Maximum number of wildcard subjects that are compared with all other subjects. A 1 MiB JWT can
 /// hold about 20,000.
-const WIDE_MAX: usize = 1000;
+const WILDCARD_SUBJECTS_MAX: usize = 1000;
 
 fn shown(kind: Option<Kind>) -> &'static str {
     match kind {

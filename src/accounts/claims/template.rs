@@ -74,7 +74,7 @@ enum Invalid {
 impl TemplateValues<'_> {
     /// Charges the work budget for reading or writing a string of `bytes` bytes.
     fn pay(&self, bytes: usize) -> Result<(), String> {
-        let left = self.work_left.get().checked_sub(bytes + WORK_OF_TEXT);
+        let left = self.work_left.get().checked_sub(bytes + COST_PER_STRING);
         self.work_left.set(left.ok_or(TOO_MANY)?);
         Ok(())
     }
@@ -244,8 +244,8 @@ const RESULTS_MAX: usize = 4096;
 /// Maximum total number of subject tokens for one user. Each connection compiles them, at about 100
 /// bytes per token. nats-server has no such limit.
 const TOKENS_MAX: usize = 1 << 16;
-/// Work budget for one user, in bytes read and written. Each string costs `WORK_OF_TEXT` on top of
-/// its length. nats-server has no such limit.
+/// Work budget for one user, in bytes read and written. Each string costs `COST_PER_STRING` on top
+/// of its length. nats-server has no such limit.
 const WORK_MAX: usize = 1024 * 1024;
-const WORK_OF_TEXT: usize = 16;
+const COST_PER_STRING: usize = 16;
 const TOO_MANY: &str = "template expansion exceeds limit: 4096";

@@ -15,7 +15,7 @@ pub struct Access<'a> {
     pub maps_certificates: bool,
     /// The connection types that map certificates to users, across all listeners. A passwordless
     /// user who is allowed one of these types needs a certificate on every listener.
-    pub certified_ways: CertifiedWays,
+    pub cert_mapped_types: CertMappedTypes,
     /// Public nkeys of proxies.
     pub trusted_proxies: &'a [String],
     /// Whether clients that log in with [`Auth::UserPassword`] or [`Auth::Token`] must connect
@@ -33,11 +33,11 @@ pub struct Access<'a> {
 
 /// For each kind of listener, its connection type if that listener maps certificates to users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CertifiedWays(pub [Option<ConnectionType>; 7]);
+pub struct CertMappedTypes(pub [Option<ConnectionType>; 7]);
 
-impl CertifiedWays {
+impl CertMappedTypes {
     /// Whether a certificate is this user's only credential.
-    pub fn are_only_proof_of(self, user: &User) -> bool {
+    pub fn is_only_credential_of(self, user: &User) -> bool {
         let has_no_password = matches!(&user.credentials, Credentials::Password { password, .. } if password.is_empty());
         has_no_password
             && self

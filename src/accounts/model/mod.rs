@@ -19,7 +19,7 @@ mod trust;
 mod user;
 mod web_keys;
 
-pub use access::{Access, Callout, CertifiedWays, DEFAULT_USER, is_default_user};
+pub use access::{Access, Callout, CertMappedTypes, DEFAULT_USER, is_default_user};
 pub use account::{
     Account, AccountLimits, Destination, Export, ExportKind, Import, ImportKind, Mapping,
     MessageTrace, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency, predefined,

@@ -40,7 +40,7 @@ fn as_key(value: &str) -> String {
 
 /// Escapes a value for a key as release 0.4 did, unless the result could collide with the key of
 /// another value.
-fn as_former_key(value: &str) -> String {
+fn as_legacy_key(value: &str) -> String {
     let is_escape =
         |it: &[u8]| it[0] == b'=' && it[1..].iter().all(|it| b"0123456789ABCDEF".contains(it));
     if value.as_bytes().windows(3).any(is_escape) {
@@ -69,7 +69,7 @@ fn fill_all(
                 .split_once("$KV.")
                 .is_some_and(|(_, rest)| rest.contains('.'))
         {
-            let other = fill_with(text, values, as_former_key)?;
+            let other = fill_with(text, values, as_legacy_key)?;
             *text = fill_with(text, values, as_key)?;
             former.extend((other != *text).then_some(other));
         } else {
@@ -174,7 +174,7 @@ mod tests {
 
         #[test]
         fn no_spelling_of_a_key_belongs_to_two_values(one in r"(\.|=2E|%2E|=|=3D){1,2}", other in r"(\.|=2E|%2E|=|=3D){1,2}") {
-            let [own, others] = [&one, &other].map(|it| [as_key(it), as_former_key(it)]);
+            let [own, others] = [&one, &other].map(|it| [as_key(it), as_legacy_key(it)]);
             prop_assert_eq!(own.iter().any(|it| others.contains(it)), one == other);
         }
     }

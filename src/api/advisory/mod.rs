@@ -39,7 +39,7 @@ pub enum Advisory<'a> {
     BatchAbandoned {
         stream: &'a str,
         batch: &'a str,
-        reason: Abandonment,
+        reason: AbandonReason,
     },
     /// A backup or restore started or finished.
     Transfer {
@@ -157,7 +157,7 @@ impl From<&trunkline_log::Loss> for Loss {
 /// Why an atomic batch was abandoned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Abandonment {
+pub enum AbandonReason {
     Timeout,
     Large,
     Incomplete,
@@ -222,7 +222,7 @@ enum Details<'a> {
     },
     Batch {
         batch: &'a str,
-        reason: Abandonment,
+        reason: AbandonReason,
     },
     Transfer(&'a Transfer),
     Loss(&'a Loss),
@@ -299,7 +299,7 @@ impl Advisory<'_> {
                 return bytes;
             }
             text_max /= 2;
-            payload.cut_texts(text_max);
+            payload.truncate_texts(text_max);
         }
     }
 
@@ -365,7 +365,7 @@ impl Advisory<'_> {
 }
 
 impl Payload<'_> {
-    fn cut_texts(&mut self, bytes_max: usize) {
+    fn truncate_texts(&mut self, bytes_max: usize) {
         let reason = match &mut self.details {
             Details::Delivery { reason, .. } => Some(reason),
             _ => None,

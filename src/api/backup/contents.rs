@@ -5,7 +5,7 @@ use crate::consumer_config::ConsumerConfig;
 use crate::json;
 use crate::portable::PortableStream;
 use crate::progress::BackupProgress;
-use crate::requests::{BackupShown, StreamState};
+use crate::requests::{BackupDescription, StreamState};
 use serde::{Deserialize, Serialize};
 use trunkline_log::LogState;
 
@@ -55,7 +55,7 @@ impl PortableStream {
                 &json::write(&consumer),
             );
         }
-        let request = BackupShown {
+        let request = BackupDescription {
             config: Some(self.config.clone()),
             state: Some(state),
         };

@@ -25,7 +25,7 @@ const SUBJECTS_MAX: usize = 1024;
 /// A predicate that detects an invalid configuration, and the error text for the client.
 type Rule = (fn(&StreamConfig) -> bool, &'static str);
 
-const ABOUT_NAMES: &[Rule] = &[
+const NAME_RULES: &[Rule] = &[
     (
         |config| !is_asset_name(&config.name),
         "stream name is required and can not contain '.', '*', '>', '\\', '/'",
@@ -49,7 +49,7 @@ const ABOUT_NAMES: &[Rule] = &[
     (|config| config.num_replicas > 5, "maximum replicas is 5"),
 ];
 
-const ABOUT_AGE: &[Rule] = &[
+const AGE_RULES: &[Rule] = &[
     (
         |config| config.max_age < Nanos::ZERO,
         "max age can not be negative",
@@ -60,7 +60,7 @@ const ABOUT_AGE: &[Rule] = &[
     ),
 ];
 
-const ABOUT_DUPLICATES: &[Rule] = &[
+const DUPLICATE_RULES: &[Rule] = &[
     (
         |config| config.duplicate_window < Nanos::ZERO,
         "duplicates window can not be negative",
@@ -71,7 +71,7 @@ const ABOUT_DUPLICATES: &[Rule] = &[
     ),
 ];
 
-const ABOUT_SUBJECTS: &[Rule] = &[
+const SUBJECT_RULES: &[Rule] = &[
     (
         |config| is_short(config.duplicate_window),
         "duplicates window needs to be >= 100ms",
@@ -122,7 +122,7 @@ const ABOUT_SUBJECTS: &[Rule] = &[
 ];
 
 /// Includes the rules for features that this server does not support yet.
-const ABOUT_FEATURES: &[Rule] = &[
+const FEATURE_RULES: &[Rule] = &[
     (
         |config| config.persist_mode == PersistMode::Async && config.storage != Storage::File,
         "async persist mode is only supported on file storage",
@@ -141,7 +141,7 @@ const ABOUT_FEATURES: &[Rule] = &[
     ),
 ];
 
-const ABOUT_PLACEMENT: &[Rule] = &[(
+const PLACEMENT_RULES: &[Rule] = &[(
     |config| {
         let placement = config.placement.as_ref();
         placement.is_some_and(|placement| !placement.preferred.is_empty())
@@ -155,15 +155,15 @@ pub fn check(
     account: &AccountLimits,
     server: &ServerLimits,
 ) -> Result<StreamConfig, ApiError> {
-    follow(ABOUT_NAMES, &config)?;
+    follow(NAME_RULES, &config)?;
     if config.num_replicas < 0 {
         return Err(REPLICAS_COUNT_CANNOT_BE_NEGATIVE);
     }
     config.num_replicas = config.num_replicas.max(1);
     defaults::fill_in_limits(&mut config)?;
-    follow(ABOUT_AGE, &config)?;
+    follow(AGE_RULES, &config)?;
     defaults::fill_in_window(&mut config, server)?;
-    follow(ABOUT_DUPLICATES, &config)?;
+    follow(DUPLICATE_RULES, &config)?;
     let window_max = server.duplicate_window;
     if window_max > Nanos::ZERO && config.duplicate_window > window_max {
         let max = GoDuration(window_max.duration());
@@ -171,9 +171,9 @@ pub fn check(
             "duplicates window can not be larger then server limit of {max}"
         )));
     }
-    follow(ABOUT_SUBJECTS, &config)?;
+    follow(SUBJECT_RULES, &config)?;
     defaults::fill_in_rollups(&mut config)?;
-    follow(ABOUT_FEATURES, &config)?;
+    follow(FEATURE_RULES, &config)?;
     super::sources::check(&config)?;
     if !config.subjects.is_empty() {
         check_subjects(&config)?;
@@ -186,7 +186,7 @@ pub fn check(
     config.placement = config
         .placement
         .filter(|placement| *placement != super::Placement::default());
-    follow(ABOUT_PLACEMENT, &config)?;
+    follow(PLACEMENT_RULES, &config)?;
     let level = metadata::required_level(&config);
     metadata::set_required_level(&mut config.metadata, level);
     config.pedantic = false;

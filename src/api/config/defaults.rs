@@ -30,7 +30,7 @@ pub(super) fn fill_in_limits(config: &mut StreamConfig) -> Result<(), ApiError> 
 
 /// Returns the default duplicate window of a stream without a mirror or sources, ignoring the
 /// server's limit.
-pub(super) fn usual_window(config: &StreamConfig) -> Nanos {
+pub(super) fn default_duplicate_window(config: &StreamConfig) -> Nanos {
     match config.max_age {
         Nanos::ZERO => DUPLICATE_WINDOW,
         age => age.min(DUPLICATE_WINDOW),

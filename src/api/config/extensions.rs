@@ -122,7 +122,7 @@ impl Extensions {
 
     /// Records in `new` which settings an update drops. A no-op update keeps the previous record,
     /// because an application may repeat its update at every start.
-    pub fn note_dropped(self, old: &Metadata, new: &mut Metadata, is_change: bool) {
+    pub fn record_dropped(self, old: &Metadata, new: &mut Metadata, is_change: bool) {
         let dropped = self.in_use(old).filter(|key| !new.contains_key(*key));
         let dropped = if is_change {
             dropped.collect::<Vec<_>>().join(", ")
@@ -221,7 +221,7 @@ mod tests {
         for (old, new, is_dropped) in [(&on, &none, true), (&on, &off, false), (&off, &none, false)]
         {
             let mut new = new.clone();
-            OF_STREAMS.note_dropped(old, &mut new, true);
+            OF_STREAMS.record_dropped(old, &mut new, true);
             assert_eq!(OF_STREAMS.warning(&new).is_some(), is_dropped);
         }
     }

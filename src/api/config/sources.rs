@@ -53,7 +53,7 @@ pub struct SourceConsumer {
 
 /// The error for each kind of mistake. Mirrors and sources report the same mistakes with different
 /// codes.
-struct Refusals {
+struct OriginErrors {
     name: ApiError,
     consumer: ApiError,
     two_kinds_of_filters: ApiError,
@@ -64,7 +64,7 @@ struct Refusals {
     clash: fn(&str, &str) -> bool,
 }
 
-const OF_MIRROR: Refusals = Refusals {
+const MIRROR_ERRORS: OriginErrors = OriginErrors {
     name: errors::MIRROR_INVALID_STREAM_NAME,
     consumer: errors::MIRROR_CONSUMER_INVALID,
     two_kinds_of_filters: errors::MIRROR_MULTIPLE_FILTERS,
@@ -74,7 +74,7 @@ const OF_MIRROR: Refusals = Refusals {
     clash: overlap,
 };
 
-const OF_SOURCE: Refusals = Refusals {
+const SOURCE_ERRORS: OriginErrors = OriginErrors {
     name: errors::SOURCE_INVALID_STREAM_NAME,
     consumer: errors::SOURCE_CONSUMER_INVALID,
     two_kinds_of_filters: errors::SOURCE_MULTIPLE_FILTERS,
@@ -142,7 +142,7 @@ impl StreamSource {
         )
     }
 
-    fn check(&self, refusals: Refusals) -> Result<(), ApiError> {
+    fn check(&self, refusals: OriginErrors) -> Result<(), ApiError> {
         if !is_asset_name(&self.name) {
             return Err(refusals.name);
         }
@@ -197,7 +197,7 @@ impl StreamConfig {
     }
 
     /// Whether the configurations are equal, including the time zones of their start times.
-    pub fn is_written_as(&self, other: &StreamConfig) -> bool {
+    pub fn eq_with_time_zones(&self, other: &StreamConfig) -> bool {
         let zone = |it: &StreamSource| it.opt_start_time.map(WrittenTime::offset_minutes);
         self == other && self.origins().map(zone).eq(other.origins().map(zone))
     }
@@ -215,7 +215,7 @@ fn is_literal(subject: &str) -> bool {
 pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
     if let Some(mirror) = &config.mirror {
         check_mirror(config)?;
-        mirror.check(OF_MIRROR)?;
+        mirror.check(MIRROR_ERRORS)?;
     }
     if !config.sources.is_empty() && config.allow_msg_schedules {
         return Err(errors::SOURCE_WITH_SCHEDULES);
@@ -229,7 +229,7 @@ pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
         if !keys.insert(source.key()) {
             return Err(errors::SOURCE_DUPLICATE);
         }
-        source.check(OF_SOURCE)?;
+        source.check(SOURCE_ERRORS)?;
         let consumer = source.consumer.as_ref();
         if consumer.is_some_and(|it| !consumers.insert((source.place(), &it.name))) {
             return Err(errors::SOURCE_CONSUMER_DUPLICATE);

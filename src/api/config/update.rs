@@ -73,8 +73,8 @@ pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig,
         new.deny_purge = true;
         new.allow_rollup = false;
     }
-    let is_change = as_asked_for(old) != as_asked_for(&new);
-    OF_STREAMS.note_dropped(&old.metadata, &mut new.metadata, is_change);
+    let is_change = without_server_metadata(old) != without_server_metadata(&new);
+    OF_STREAMS.record_dropped(&old.metadata, &mut new.metadata, is_change);
     Ok(new)
 }
 
@@ -105,23 +105,24 @@ pub fn check_switches(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<
 
 /// Whether a create request matches the existing stream.
 pub fn is_same(existing: &StreamConfig, requested: &StreamConfig) -> bool {
-    let mut requested = as_asked_for(requested);
+    let mut requested = without_server_metadata(requested);
     OF_STREAMS.inherit(&existing.metadata, &mut requested.metadata);
     // nats-py sets this on every bucket, and nats-server 2.10 ignored it.
     requested.allow_msg_ttl &= existing.allow_msg_ttl || !existing.name.starts_with("KV_");
     // Up to 2.12, nats-server also gave the default window to streams with sources.
-    let has_earlier_default = existing.duplicate_window == defaults::usual_window(existing);
+    let has_earlier_default =
+        existing.duplicate_window == defaults::default_duplicate_window(existing);
     if has_earlier_default
         && !existing.sources.is_empty()
         && requested.duplicate_window == Nanos::ZERO
     {
         requested.duplicate_window = existing.duplicate_window;
     }
-    as_asked_for(existing) == requested
+    without_server_metadata(existing) == requested
 }
 
 /// Returns the configuration without the metadata that the server adds.
-fn as_asked_for(config: &StreamConfig) -> StreamConfig {
+fn without_server_metadata(config: &StreamConfig) -> StreamConfig {
     let mut config = config.clone();
     metadata::remove_own(&mut config.metadata);
     config.metadata.remove(OWNER_KEY);

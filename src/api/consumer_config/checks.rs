@@ -26,7 +26,7 @@ pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), A
     check_replicas(config, around)?;
     super::key_order::check(config)?;
     check_acks(config)?;
-    refuse_if(
+    reject_if(
         config.description.len() > DESCRIPTION_BYTES_MAX,
         &errors::CONSUMER_DESCRIPTION_TOO_LONG.with(DESCRIPTION_BYTES_MAX),
     )?;
@@ -37,8 +37,8 @@ pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), A
     }
     check_limits(config, around)?;
     if config.direct {
-        refuse_if(!config.is_push(), &errors::CONSUMER_DIRECT_REQUIRES_PUSH)?;
-        refuse_if(
+        reject_if(!config.is_push(), &errors::CONSUMER_DIRECT_REQUIRES_PUSH)?;
+        reject_if(
             config.is_durable(),
             &errors::CONSUMER_DIRECT_REQUIRES_EPHEMERAL,
         )?;
@@ -48,16 +48,16 @@ pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), A
     super::dead_letters::check(config, around.stream)?;
     super::redelivery::check(config)?;
     check_sampling(&config.sample_frequency)?;
-    refuse_if(
+    reject_if(
         config.flow_control && config.idle_heartbeat == Nanos::ZERO,
         &errors::CONSUMER_WITH_FLOW_CONTROL_NEEDS_HEARTBEATS,
     )?;
-    refuse_if(
+    reject_if(
         config.is_durable() && !config.name.is_empty() && config.name != config.durable,
         &errors::CONSUMER_CREATE_DURABLE_AND_NAME_MISMATCH,
     )?;
     let metadata = config.metadata.iter();
-    refuse_if(
+    reject_if(
         metadata
             .map(|(key, value)| key.len() + value.len())
             .sum::<usize>()
@@ -81,21 +81,21 @@ pub fn check_work_queue<'a>(
     if !config.is_worker() {
         return Ok(());
     }
-    refuse_if(
+    reject_if(
         !matches!(
             config.ack_policy,
             AckPolicy::Explicit | AckPolicy::FlowControl
         ),
         &errors::CONSUMER_WQ_REQUIRES_EXPLICIT_ACK,
     )?;
-    refuse_if(
+    reject_if(
         config.deliver_policy != DeliverPolicy::All,
         &errors::CONSUMER_WQ_CONSUMER_NOT_DELIVER_ALL,
     )?;
     let Some(first) = others.next() else {
         return Ok(());
     };
-    refuse_if(
+    reject_if(
         config.filters().next().is_none(),
         &errors::CONSUMER_WQ_MULTIPLE_UNFILTERED,
     )?;
@@ -104,7 +104,7 @@ pub fn check_work_queue<'a>(
     for other in std::iter::once(first).chain(others) {
         let unfiltered = other.filters().next().is_none().then_some(">");
         for theirs in other.filters().chain(unfiltered) {
-            refuse_if(
+            reject_if(
                 ours.any_overlapping(theirs.as_bytes(), comparison, |_| Ok(true))?,
                 &errors::CONSUMER_WQ_CONSUMER_NOT_UNIQUE,
             )?;
@@ -131,7 +131,7 @@ pub fn sampling(frequency: &str) -> Result<u32, ApiError> {
     }
 }
 
-fn refuse_if(wrong: bool, error: &ApiError) -> Result<(), ApiError> {
+fn reject_if(wrong: bool, error: &ApiError) -> Result<(), ApiError> {
     if wrong { Err(error.clone()) } else { Ok(()) }
 }
 
@@ -141,11 +141,11 @@ fn invalid(text: &str) -> ApiError {
 
 fn check_names(config: &ConsumerConfig) -> Result<(), ApiError> {
     let is_wrong = |name: &str| !name.is_empty() && !is_asset_name(name);
-    refuse_if(
+    reject_if(
         is_wrong(&config.name),
         &invalid(r"consumer name can not contain '.', '*', '>', '\', '/'"),
     )?;
-    refuse_if(
+    reject_if(
         is_wrong(&config.durable),
         &invalid(r"consumer durable name can not contain '.', '*', '>', '\', '/'"),
     )
@@ -154,10 +154,10 @@ fn check_names(config: &ConsumerConfig) -> Result<(), ApiError> {
 fn check_replicas(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
     let asked = config.num_replicas;
     let given = around.stream.num_replicas;
-    refuse_if(asked > given, &errors::CONSUMER_REPLICAS_EXCEEDS_STREAM)?;
-    refuse_if(asked < 0, &errors::REPLICAS_COUNT_CANNOT_BE_NEGATIVE)?;
+    reject_if(asked > given, &errors::CONSUMER_REPLICAS_EXCEEDS_STREAM)?;
+    reject_if(asked < 0, &errors::REPLICAS_COUNT_CANNOT_BE_NEGATIVE)?;
     let all_must_agree = around.stream.retention != Retention::Limits;
-    refuse_if(
+    reject_if(
         all_must_agree && asked != 0 && asked != given,
         &errors::CONSUMER_REPLICAS_SHOULD_MATCH_STREAM,
     )
@@ -168,30 +168,30 @@ fn check_acks(config: &ConsumerConfig) -> Result<(), ApiError> {
         let what = format!("more than {BACKOFF_MAX} backoff values");
         return Err(patterns::unsupported(&what));
     }
-    refuse_if(
+    reject_if(
         config.backoff.iter().any(|wait| *wait < Nanos::ZERO),
         &errors::CONSUMER_BACKOFF_NEGATIVE,
     )?;
-    refuse_if(
+    reject_if(
         config.ack_wait < Nanos::ZERO,
         &errors::CONSUMER_ACK_WAIT_NEGATIVE,
     )?;
     if config.ack_policy == AckPolicy::FlowControl {
-        refuse_if(!config.is_push(), &errors::CONSUMER_ACK_FC_REQUIRES_PUSH)?;
-        refuse_if(!config.flow_control, &errors::CONSUMER_ACK_FC_REQUIRES_FC)?;
-        refuse_if(
+        reject_if(!config.is_push(), &errors::CONSUMER_ACK_FC_REQUIRES_PUSH)?;
+        reject_if(!config.flow_control, &errors::CONSUMER_ACK_FC_REQUIRES_FC)?;
+        reject_if(
             config.idle_heartbeat != SOURCE_HEARTBEAT,
             &invalid("flow control ack policy heartbeat needs to be 1s"),
         )?;
-        refuse_if(
+        reject_if(
             config.max_ack_pending <= 0,
             &errors::CONSUMER_ACK_FC_REQUIRES_MAX_ACK_PENDING,
         )?;
-        refuse_if(
+        reject_if(
             config.ack_wait != Nanos::ZERO || !config.backoff.is_empty(),
             &errors::CONSUMER_ACK_FC_REQUIRES_NO_ACK_WAIT,
         )?;
-        refuse_if(
+        reject_if(
             config.max_deliver > 0,
             &errors::CONSUMER_ACK_FC_REQUIRES_NO_MAX_DELIVER,
         )?;
@@ -201,7 +201,7 @@ fn check_acks(config: &ConsumerConfig) -> Result<(), ApiError> {
 
 pub(super) fn check_backoff(config: &ConsumerConfig) -> Result<(), ApiError> {
     let steps = i64::try_from(config.backoff.len()).unwrap_or(i64::MAX);
-    refuse_if(
+    reject_if(
         steps > 0 && config.max_deliver != -1 && steps > config.max_deliver,
         &errors::CONSUMER_MAX_DELIVER_BACKOFF,
     )
@@ -210,49 +210,49 @@ pub(super) fn check_backoff(config: &ConsumerConfig) -> Result<(), ApiError> {
 fn check_push(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
     let to = config.deliver_subject.as_bytes();
     let mut tokens = to.split(|byte| *byte == b'.');
-    refuse_if(
+    reject_if(
         tokens.any(|token| matches!(token, b"*" | b">")),
         &errors::CONSUMER_DELIVER_TO_WILDCARDS,
     )?;
-    refuse_if(!is_subject(to), &errors::CONSUMER_INVALID_DELIVER_SUBJECT)?;
+    reject_if(!is_subject(to), &errors::CONSUMER_INVALID_DELIVER_SUBJECT)?;
     let mut subjects = around.stream.subjects.iter();
-    refuse_if(
+    reject_if(
         subjects.any(|subject| covers(subject.as_bytes(), to)),
         &errors::CONSUMER_DELIVER_CYCLE,
     )?;
-    refuse_if(config.max_waiting != 0, &errors::CONSUMER_PUSH_MAX_WAITING)?;
-    refuse_if(
+    reject_if(config.max_waiting != 0, &errors::CONSUMER_PUSH_MAX_WAITING)?;
+    reject_if(
         config.max_ack_pending > 0 && config.ack_policy == AckPolicy::None,
         &errors::CONSUMER_MAX_PENDING_ACK_POLICY_REQUIRED,
     )?;
     let heartbeat = config.idle_heartbeat;
-    refuse_if(
+    reject_if(
         heartbeat > Nanos::ZERO && heartbeat < Nanos::from_millis(100),
         &errors::CONSUMER_SMALL_HEARTBEAT,
     )
 }
 
 fn check_pull(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
-    refuse_if(
+    reject_if(
         config.ack_policy == AckPolicy::None && around.stream.retention == Retention::WorkQueue,
         &errors::CONSUMER_PULL_REQUIRES_ACK,
     )?;
-    refuse_if(
+    reject_if(
         config.rate_limit > 0,
         &errors::CONSUMER_PULL_WITH_RATE_LIMIT,
     )?;
-    refuse_if(
+    reject_if(
         config.idle_heartbeat > Nanos::ZERO,
         &errors::CONSUMER_HB_REQUIRES_PUSH,
     )?;
-    refuse_if(config.flow_control, &errors::CONSUMER_FC_REQUIRES_PUSH)?;
+    reject_if(config.flow_control, &errors::CONSUMER_FC_REQUIRES_PUSH)?;
     let expires = config.max_expires;
-    refuse_if(
+    reject_if(
         expires != Nanos::ZERO && expires < Nanos::from_millis(1),
         &errors::CONSUMER_MAX_REQUEST_EXPIRES_TOO_SMALL,
     )?;
     let limit = around.max_request_batch;
-    refuse_if(
+    reject_if(
         limit > 0 && config.max_batch > limit,
         &errors::CONSUMER_MAX_REQUEST_BATCH_EXCEEDED.with(limit),
     )
@@ -265,13 +265,13 @@ fn check_limits(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<()
         around.account.max_ack_pending,
         of_stream.max_ack_pending,
     ] {
-        refuse_if(
+        reject_if(
             limit > 0 && config.max_ack_pending > limit,
             &errors::CONSUMER_MAX_PENDING_ACK_EXCESS.with(limit),
         )?;
     }
     let limit = of_stream.inactive_threshold;
-    refuse_if(
+    reject_if(
         limit > Nanos::ZERO && config.inactive_threshold > limit,
         &errors::CONSUMER_INACTIVE_THRESHOLD_EXCESS.with(GoDuration(limit.duration())),
     )
@@ -279,11 +279,11 @@ fn check_limits(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<()
 
 /// Filters need not be subsets of the stream's subjects.
 fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
-    refuse_if(
+    reject_if(
         !config.filter_subject.is_empty() && !config.filter_subjects.is_empty(),
         &errors::CONSUMER_DUPLICATE_FILTER_SUBJECTS,
     )?;
-    refuse_if(
+    reject_if(
         config.filter_subjects.iter().any(String::is_empty),
         &errors::CONSUMER_EMPTY_FILTER,
     )?;
@@ -294,12 +294,12 @@ fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
     let all = Patterns::numbered(config.filters());
     let filters: Vec<&[u8]> = config.filters().map(str::as_bytes).collect();
     for (filter, place) in filters.iter().zip(0..) {
-        refuse_if(!is_subject(filter), &invalid("invalid subject"))?;
+        reject_if(!is_subject(filter), &invalid("invalid subject"))?;
         let covers_it = |other: u32| {
             comparison.look_at(filter)?;
             Ok(other != place && covers(filters[other as usize], filter))
         };
-        refuse_if(
+        reject_if(
             all.any_overlapping(filter, comparison, covers_it)?,
             &errors::CONSUMER_OVERLAPPING_SUBJECT_FILTERS,
         )?;
@@ -354,24 +354,24 @@ fn check_sampling(frequency: &str) -> Result<(), ApiError> {
 
 fn check_priorities(config: &ConsumerConfig) -> Result<(), ApiError> {
     if config.priority_policy == PriorityPolicy::None {
-        refuse_if(
+        reject_if(
             !config.priority_groups.is_empty(),
             &errors::CONSUMER_PRIORITY_GROUP_WITH_POLICY_NONE,
         )?;
-        return refuse_if(
+        return reject_if(
             config.priority_timeout > Nanos::ZERO,
             &errors::CONSUMER_PINNED_TTL_WITHOUT_PRIORITY_POLICY,
         );
     }
-    refuse_if(config.is_push(), &errors::CONSUMER_PUSH_WITH_PRIORITY_GROUP)?;
-    refuse_if(
+    reject_if(config.is_push(), &errors::CONSUMER_PUSH_WITH_PRIORITY_GROUP)?;
+    reject_if(
         config.priority_groups.is_empty(),
         &errors::CONSUMER_PRIORITY_POLICY_WITHOUT_GROUP,
     )?;
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/_=-".contains(&byte);
     for group in &config.priority_groups {
-        refuse_if(group.is_empty(), &errors::CONSUMER_EMPTY_GROUP_NAME)?;
-        refuse_if(
+        reject_if(group.is_empty(), &errors::CONSUMER_EMPTY_GROUP_NAME)?;
+        reject_if(
             group.len() > GROUP_NAME_BYTES_MAX || !group.bytes().all(is_allowed),
             &errors::CONSUMER_INVALID_GROUP_NAME,
         )?;

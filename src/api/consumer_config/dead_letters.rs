@@ -14,18 +14,20 @@ const SUBJECT_BYTES_MAX: usize = 1024;
 
 /// Returns the subject in the metadata, unvalidated. `false` disables dead letters. The comparison
 /// ignores case, because Python writes `False`.
-pub fn asked_letter_subject(metadata: &Metadata) -> Option<&str> {
+pub fn raw_dead_letter_subject(metadata: &Metadata) -> Option<&str> {
     let subject = metadata.get(DEAD_LETTER_KEY)?;
     (!subject.eq_ignore_ascii_case("false")).then_some(subject)
 }
 
 /// Returns `None` if no subject is set, or if an earlier release stored an invalid one.
 pub fn dead_letter_subject(config: &ConsumerConfig) -> Option<&str> {
-    let subject = asked_letter_subject(&config.metadata)?;
-    fault_of(subject, config).is_none().then_some(subject)
+    let subject = raw_dead_letter_subject(&config.metadata)?;
+    validation_error(subject, config)
+        .is_none()
+        .then_some(subject)
 }
 
-fn fault_of(subject: &str, config: &ConsumerConfig) -> Option<&'static str> {
+fn validation_error(subject: &str, config: &ConsumerConfig) -> Option<&'static str> {
     let is_word = !subject.contains(|letter: char| letter.is_whitespace() || letter.is_control());
     let is_literal = Pattern::new(subject.as_bytes()).is_some_and(Pattern::is_literal);
     if !is_word || !is_literal || subject.len() > SUBJECT_BYTES_MAX {
@@ -40,7 +42,7 @@ fn fault_of(subject: &str, config: &ConsumerConfig) -> Option<&'static str> {
 }
 
 pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<(), ApiError> {
-    let Some(to) = asked_letter_subject(&config.metadata) else {
+    let Some(to) = raw_dead_letter_subject(&config.metadata) else {
         return Ok(());
     };
     let matches = |pattern: &str| subject::matches(pattern.as_bytes(), to.as_bytes());
@@ -48,7 +50,7 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
     let is_wanted = config.filters().next().is_none() || config.filters().any(matches);
     let cycle = (is_stored_here && is_wanted)
         .then_some("forms a cycle: the consumer would get its own dead letters");
-    match fault_of(to, config).or(cycle) {
+    match validation_error(to, config).or(cycle) {
         Some(fault) => Err(CONSUMER_INVALID_POLICY.with(format_args!("{DEAD_LETTER_KEY} {fault}"))),
         None => Ok(()),
     }

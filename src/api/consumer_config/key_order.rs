@@ -101,7 +101,7 @@ impl KeyRule {
 }
 
 /// Builds the error for an invalid per-key ordering setting.
-pub fn key_order_refusal(cause: impl Display) -> ApiError {
+pub fn key_order_error(cause: impl Display) -> ApiError {
     CONSUMER_KEY_ORDER_INVALID.with(format_args!("{ORDER_KEY} {cause}"))
 }
 
@@ -112,11 +112,11 @@ pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
     if config.ack_policy != AckPolicy::Explicit {
         return Err(CONSUMER_KEY_ORDER_NEEDS_EXPLICIT_ACKS.with(ORDER_KEY));
     }
-    KeyRule::parse(text).map_err(key_order_refusal)?;
+    KeyRule::parse(text).map_err(key_order_error)?;
     if config.max_ack_pending <= 0 {
-        Err(key_order_refusal("needs a limit in max_ack_pending"))
+        Err(key_order_error("needs a limit in max_ack_pending"))
     } else if !config.is_worker() {
-        Err(key_order_refusal("is not for mirrors and sources"))
+        Err(key_order_error("is not for mirrors and sources"))
     } else {
         Ok(())
     }
@@ -128,7 +128,7 @@ pub(super) fn check_update(old: &ConsumerConfig, new: &ConsumerConfig) -> Result
     if KeyRule::of(old) == KeyRule::of(new) {
         Ok(())
     } else {
-        Err(key_order_refusal(
+        Err(key_order_error(
             "can not be added, changed or removed by an update; create a new consumer",
         ))
     }

@@ -17,9 +17,9 @@ use std::collections::BTreeMap;
 
 pub use checks::sampling;
 pub use checks::{check, check_work_queue};
-pub use dead_letters::{DEAD_LETTER_KEY, asked_letter_subject, dead_letter_subject};
+pub use dead_letters::{DEAD_LETTER_KEY, dead_letter_subject, raw_dead_letter_subject};
 pub use defaults::fill_in;
-pub use key_order::{KeyRule, ORDER_KEY, key_order_refusal};
+pub use key_order::{KeyRule, ORDER_KEY, key_order_error};
 pub use redelivery::Redelivery;
 pub use update::{is_same, update};
 
@@ -155,7 +155,7 @@ impl ConsumerConfig {
     }
 
     /// Records the API level that this configuration requires in its metadata.
-    pub fn note_required_level(&mut self) {
+    pub fn record_required_level(&mut self) {
         let has_pause = self.pause_until.is_some_and(|until| !until.time.is_zero());
         let has_priorities = self.priority_policy != PriorityPolicy::None
             || self.priority_timeout != Nanos::ZERO

@@ -39,24 +39,24 @@ pub fn read<T: DeserializeOwned>(body: &[u8], unknown: UnknownFields) -> Result<
         type_name: None,
         unknown,
     };
-    T::deserialize(reader).map_err(|Mistake(text)| text)
+    T::deserialize(reader).map_err(|DecodeError(text)| text)
 }
 
 /// A deserialization error, in Go's wording.
 #[derive(Debug)]
-struct Mistake(String);
+struct DecodeError(String);
 
-impl fmt::Display for Mistake {
+impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Mistake {}
+impl std::error::Error for DecodeError {}
 
-impl Error for Mistake {
-    fn custom<T: fmt::Display>(text: T) -> Mistake {
-        Mistake(text.to_string())
+impl Error for DecodeError {
+    fn custom<T: fmt::Display>(text: T) -> DecodeError {
+        DecodeError(text.to_string())
     }
 }
 
@@ -100,7 +100,7 @@ impl<'de, 'p> Reader<'de, 'p> {
     }
 
     /// Builds the error for a value that is not of type `type_name`.
-    fn mismatch(self, type_name: &str) -> Mistake {
+    fn mismatch(self, type_name: &str) -> DecodeError {
         let found = match self.value {
             Value::Null => "null".to_owned(),
             Value::Bool(_) => "bool".to_owned(),
@@ -118,7 +118,7 @@ impl<'de, 'p> Reader<'de, 'p> {
             JsonPath::Item(..) => self.path.to_string(),
         };
         let type_name = self.type_name.unwrap_or(type_name);
-        Mistake(format!(
+        DecodeError(format!(
             "json: cannot unmarshal {found} into {into} of type {type_name}"
         ))
     }
@@ -126,7 +126,7 @@ impl<'de, 'p> Reader<'de, 'p> {
     fn integer<T: TryFrom<i64> + TryFrom<u64> + Default>(
         self,
         type_name: &str,
-    ) -> Result<T, Mistake> {
+    ) -> Result<T, DecodeError> {
         let number = match self.value {
             Value::Null => return Ok(T::default()),
             value => value
@@ -137,7 +137,7 @@ impl<'de, 'p> Reader<'de, 'p> {
         number.ok_or_else(|| self.mismatch(type_name))
     }
 
-    fn text(self) -> Result<&'de str, Mistake> {
+    fn text(self) -> Result<&'de str, DecodeError> {
         match self.value {
             Value::Null => Ok(""),
             Value::String(text) => Ok(text),
@@ -151,7 +151,7 @@ impl<'de, 'p> Reader<'de, 'p> {
         self,
         object: &'de Map<String, Value>,
         names: &'static [&'static str],
-    ) -> Result<Vec<(&'static str, &'de Value)>, Mistake> {
+    ) -> Result<Vec<(&'static str, &'de Value)>, DecodeError> {
         let mut fields: Vec<(&'static str, &Value)> = Vec::with_capacity(object.len());
         for (given, value) in object {
             let mut known = names.iter().copied();
@@ -162,7 +162,10 @@ impl<'de, 'p> Reader<'de, 'p> {
                     None => fields.push((name, value)),
                 },
                 None if self.unknown == UnknownFields::Refuse => {
-                    return Err(Mistake(format!("json: unknown field {}", go_quote(given))));
+                    return Err(DecodeError(format!(
+                        "json: unknown field {}",
+                        go_quote(given)
+                    )));
                 }
                 None => {}
             }
@@ -174,14 +177,14 @@ impl<'de, 'p> Reader<'de, 'p> {
 /// Defines the `deserialize_*` method for each integer type.
 macro_rules! integers {
     ($($method:ident, $visit:ident, $type_name:literal;)*) => {
-        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mistake> {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
             visitor.$visit(self.integer($type_name)?)
         })*
     };
 }
 
 impl<'de> Deserializer<'de> for Reader<'de, '_> {
-    type Error = Mistake;
+    type Error = DecodeError;
 
     integers! {
         deserialize_i8, visit_i8, "int8";
@@ -194,11 +197,11 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         deserialize_u64, visit_u64, "uint64";
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mistake> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         self.value.deserialize_any(visitor).map_err(Error::custom)
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mistake> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         match self.value {
             Value::Null => visitor.visit_bool(false),
             Value::Bool(value) => visitor.visit_bool(*value),
@@ -206,15 +209,15 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         }
     }
 
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mistake> {
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         visitor.visit_str(self.text()?)
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mistake> {
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         visitor.visit_str(self.text()?)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mistake> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         match self.value {
             Value::Null => visitor.visit_none(),
             _ => visitor.visit_some(self),
@@ -225,14 +228,14 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         self,
         name: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Mistake> {
+    ) -> Result<V::Value, DecodeError> {
         visitor.visit_newtype_struct(Reader {
             type_name: Some(name),
             ..self
         })
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mistake> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         let items = match self.value {
             Value::Null => &[][..],
             Value::Array(items) => items,
@@ -244,7 +247,7 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         })
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mistake> {
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         let fields = match self.value {
             Value::Null => Vec::new(),
             Value::Object(object) => object.iter().map(|(key, value)| (&**key, value)).collect(),
@@ -262,7 +265,7 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         name: &'static str,
         names: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Mistake> {
+    ) -> Result<V::Value, DecodeError> {
         let reader = match self.path {
             JsonPath::Root(_) => self.part(self.value, JsonPath::Root(name)),
             _ => self,
@@ -280,17 +283,17 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         name: &'static str,
         _variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Mistake> {
+    ) -> Result<V::Value, DecodeError> {
         let wrong = || match name {
             // The only nats-server enum with a custom error text.
-            "StoreCompression" => Mistake("unknown compression algorithm".to_owned()),
+            "StoreCompression" => DecodeError("unknown compression algorithm".to_owned()),
             _ => {
                 let json = self.value.to_string();
-                Mistake(format!("can not unmarshal {}", go_quote(&json)))
+                DecodeError(format!("can not unmarshal {}", go_quote(&json)))
             }
         };
         let text = self.value.as_str().ok_or_else(wrong)?;
-        let variant: StrDeserializer<'_, Mistake> = text.into_deserializer();
+        let variant: StrDeserializer<'_, DecodeError> = text.into_deserializer();
         visitor.visit_enum(variant).map_err(|_| wrong())
     }
 
@@ -307,12 +310,12 @@ struct Items<'de, 'p> {
 }
 
 impl<'de> SeqAccess<'de> for Items<'de, '_> {
-    type Error = Mistake;
+    type Error = DecodeError;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
         &mut self,
         seed: T,
-    ) -> Result<Option<T::Value>, Mistake> {
+    ) -> Result<Option<T::Value>, DecodeError> {
         let Some((index, value)) = self.rest.next() else {
             return Ok(None);
         };
@@ -339,21 +342,24 @@ impl<'de, 'p, 'k> Fields<'de, 'p, 'k> {
 }
 
 impl<'de> MapAccess<'de> for Fields<'de, '_, '_> {
-    type Error = Mistake;
+    type Error = DecodeError;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
         &mut self,
         seed: K,
-    ) -> Result<Option<K::Value>, Mistake> {
+    ) -> Result<Option<K::Value>, DecodeError> {
         self.current = self.rest.next();
         let Some((name, _)) = self.current else {
             return Ok(None);
         };
-        let name: StrDeserializer<'_, Mistake> = name.into_deserializer();
+        let name: StrDeserializer<'_, DecodeError> = name.into_deserializer();
         seed.deserialize(name).map(Some)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Mistake> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(
+        &mut self,
+        seed: V,
+    ) -> Result<V::Value, DecodeError> {
         // serde always requests a key before its value.
         let (name, value) = self.current.unwrap_or(("", &Value::Null));
         let path = JsonPath::Field(&self.reader.path, name);

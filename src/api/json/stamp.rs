@@ -5,12 +5,12 @@
 use jiff::Timestamp;
 use jiff::tz::Offset;
 
-const NANOS_A_SECOND: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Appends the same text as formatting [`Time::since_epoch`](super::Time::since_epoch).
 pub fn write_time(nanos: u64, into: &mut Vec<u8>) {
     let nanos = nanos.min(i64::MAX.cast_unsigned());
-    let seconds = Timestamp::from_second((nanos / NANOS_A_SECOND).cast_signed());
+    let seconds = Timestamp::from_second((nanos / NANOS_PER_SECOND).cast_signed());
     let time = Offset::UTC.to_datetime(seconds.unwrap_or_default());
     let mut text = *b"0000-00-00T00:00:00.000000000";
     fill(&mut text[..4], time.year().unsigned_abs().into());
@@ -19,7 +19,7 @@ pub fn write_time(nanos: u64, into: &mut Vec<u8>) {
     fill(&mut text[11..13], time.hour().unsigned_abs().into());
     fill(&mut text[14..16], time.minute().unsigned_abs().into());
     fill(&mut text[17..19], time.second().unsigned_abs().into());
-    fill(&mut text[20..], nanos % NANOS_A_SECOND);
+    fill(&mut text[20..], nanos % NANOS_PER_SECOND);
     let last = text[20..].iter().rposition(|digit| *digit != b'0');
     into.extend_from_slice(&text[..last.map_or(19, |last| 21 + last)]);
     into.push(b'Z');

@@ -42,7 +42,7 @@ pub struct BackupDelivery {
     pub timestamp: i64,
 }
 
-const NANOS_A_SECOND: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 impl BackupProgress {
     /// Converts a consumer's state record.
@@ -70,7 +70,7 @@ impl BackupProgress {
             ..BackupProgress::default()
         };
         for (sequence, pending) in &progress.pending {
-            let nanos = pending.since_seconds.saturating_mul(NANOS_A_SECOND);
+            let nanos = pending.since_seconds.saturating_mul(NANOS_PER_SECOND);
             let delivery = BackupDelivery {
                 sequence: pending.consumer_sequence,
                 timestamp: i64::try_from(nanos).unwrap_or(i64::MAX),
@@ -123,7 +123,7 @@ impl BackupProgress {
             let pending = PortablePending {
                 consumer_sequence: it.sequence,
                 deliveries: u32::from(u16::try_from(again).unwrap_or(u16::MAX)) + 1,
-                since_seconds: u64::try_from(it.timestamp).unwrap_or(0) / NANOS_A_SECOND,
+                since_seconds: u64::try_from(it.timestamp).unwrap_or(0) / NANOS_PER_SECOND,
             };
             (*sequence, pending)
         });

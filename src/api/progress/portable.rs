@@ -2,7 +2,7 @@
 //! servers. *Used by commands that move a store.*
 
 use super::state::{
-    self, Changes, ConsumerState, Delivered, Marks, NotedWait, SavedKeys, SequencePair,
+    self, Changes, ConsumerState, Delivered, Marks, SavedKeys, SavedWait, SequencePair,
 };
 use crate::consumer_config::{ConsumerConfig, KeyRule};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,9 +39,9 @@ impl PortableProgress {
             consumer_sequence: delivered.consumer_sequence,
             deliveries: delivered.deliveries,
             since_seconds: match delivered.wait {
-                NotedWait::Unknown => 0,
-                NotedWait::Since(millis) => millis / 1000,
-                NotedWait::Until(millis) => millis.saturating_sub(ack_wait_millis(config)) / 1000,
+                SavedWait::Unknown => 0,
+                SavedWait::Since(millis) => millis / 1000,
+                SavedWait::Until(millis) => millis.saturating_sub(ack_wait_millis(config)) / 1000,
             },
         };
         let pending = state.pending.iter();
@@ -117,9 +117,9 @@ impl PortableProgress {
                     consumer_sequence: pending.consumer_sequence,
                     deliveries: pending.deliveries,
                     wait: if pending.since_seconds > now_seconds {
-                        NotedWait::Until(since + ack_wait_millis(config))
+                        SavedWait::Until(since + ack_wait_millis(config))
                     } else {
-                        NotedWait::Since(since)
+                        SavedWait::Since(since)
                     },
                 };
                 note(*sequence, delivered);

@@ -89,12 +89,12 @@ pub struct Delivered {
     /// The consumer sequence of the first delivery.
     pub consumer_sequence: u64,
     pub deliveries: u32,
-    pub wait: NotedWait,
+    pub wait: SavedWait,
 }
 
 /// The saved redelivery timer of a pending message, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotedWait {
+pub enum SavedWait {
     /// Version 1 records do not store timers.
     Unknown,
     /// The ack wait started at this time.
@@ -103,19 +103,19 @@ pub enum NotedWait {
     Until(u64),
 }
 
-impl NotedWait {
-    fn of(number: u64) -> NotedWait {
+impl SavedWait {
+    fn of(number: u64) -> SavedWait {
         match number & 1 {
-            0 => NotedWait::Since(number >> 1),
-            _ => NotedWait::Until(number >> 1),
+            0 => SavedWait::Since(number >> 1),
+            _ => SavedWait::Until(number >> 1),
         }
     }
 
     fn number(self) -> u64 {
         match self {
-            NotedWait::Unknown => 0,
-            NotedWait::Since(millis) => millis << 1,
-            NotedWait::Until(millis) => millis << 1 | 1,
+            SavedWait::Unknown => 0,
+            SavedWait::Since(millis) => millis << 1,
+            SavedWait::Until(millis) => millis << 1 | 1,
         }
     }
 }
@@ -238,10 +238,10 @@ impl ConsumerState {
             sequence = record.difference(sequence)?;
             consumer_sequence = record.difference(consumer_sequence)?;
             let deliveries = u32::try_from(record.number()?).map_err(|_| Malformed)?;
-            let mut wait = NotedWait::Unknown;
+            let mut wait = SavedWait::Unknown;
             if version > 1 {
                 time = record.difference(time)?;
-                wait = NotedWait::of(time);
+                wait = SavedWait::of(time);
             }
             let delivered = Delivered {
                 consumer_sequence,
@@ -415,7 +415,7 @@ mod tests {
                     Delivered {
                         consumer_sequence,
                         deliveries,
-                        wait: NotedWait::Until(1_800_000_000_000 - sequence),
+                        wait: SavedWait::Until(1_800_000_000_000 - sequence),
                     },
                 );
             }
@@ -458,7 +458,7 @@ mod tests {
             .iter()
             .map(|(sequence, delivered)| (*sequence, delivered.deliveries));
         assert_eq!(left.collect::<Vec<_>>(), [(5, 2), (9, 2)]);
-        assert_eq!(state.pending[&9].wait, NotedWait::Until(1_799_999_999_991));
+        assert_eq!(state.pending[&9].wait, SavedWait::Until(1_799_999_999_991));
     }
 
     #[test]
@@ -468,7 +468,7 @@ mod tests {
         let delivered = Delivered {
             consumer_sequence: 3,
             deliveries: 1,
-            wait: NotedWait::Unknown,
+            wait: SavedWait::Unknown,
         };
         assert_eq!(state.pending, BTreeMap::from([(3, delivered)]));
     }

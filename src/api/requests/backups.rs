@@ -7,8 +7,8 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 /// The response types for a restore request and for its last chunk.
-pub const RESTORE_ANSWER: &str = "io.nats.jetstream.api.v1.stream_restore_response";
-pub const CREATION_ANSWER: &str = "io.nats.jetstream.api.v1.stream_create_response";
+pub const RESTORE_RESPONSE_TYPE: &str = "io.nats.jetstream.api.v1.stream_restore_response";
+pub const CREATE_RESPONSE_TYPE: &str = "io.nats.jetstream.api.v1.stream_create_response";
 
 /// The body of `STREAM.SNAPSHOT`.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -24,7 +24,7 @@ pub struct BackupRequest {
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct BackupShown {
+pub struct BackupDescription {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config: Option<StreamConfig>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -41,7 +41,7 @@ pub struct RestoreRequest {
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct RestoreShown {
+pub struct RestoreResponse {
     pub deliver_subject: String,
 }
 

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use trunkline_log::{Change, LogState, NewMessage, Sequence};
 
-pub const FILL_ANSWER: &str = "io.nats.jetstream.api.v1.stream_fill_response";
+pub const FILL_RESPONSE_TYPE: &str = "io.nats.jetstream.api.v1.stream_fill_response";
 /// The size of a record's header.
 const HEAD_BYTES: usize = 5;
 const CHANGE: u8 = 1;

@@ -76,7 +76,7 @@ pub struct Purged {
 
 /// The response to `STREAM.MSG.GET`.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct MessageShown {
+pub struct MessageGetResponse {
     #[serde(skip_serializing_if = "Option::is_none")]
     message: Option<Message>,
 }
@@ -101,10 +101,10 @@ struct Message {
     time: Time,
 }
 
-impl MessageShown {
-    pub fn new(stored: &Stored<'_>, no_headers: bool) -> MessageShown {
+impl MessageGetResponse {
+    pub fn new(stored: &Stored<'_>, no_headers: bool) -> MessageGetResponse {
         let headers = if no_headers { &[] } else { stored.headers() };
-        MessageShown {
+        MessageGetResponse {
             message: Some(Message {
                 subject: String::from_utf8_lossy(stored.subject).into_owned(),
                 sequence: stored.sequence,

@@ -19,18 +19,18 @@ use serde::Serialize;
 use trunkline_base::subject::tokens;
 
 pub use backups::{
-    BackupRequest, BackupShown, BackupState, CREATION_ANSWER, RESTORE_ANSWER, RestoreRequest,
-    RestoreShown,
+    BackupDescription, BackupRequest, BackupState, CREATE_RESPONSE_TYPE, RESTORE_RESPONSE_TYPE,
+    RestoreRequest, RestoreResponse,
 };
 pub use consumers::{
     Action, ConsumerInfo, ConsumerList, ConsumerRequest, KeyOrder, LongestBlocked, PauseRequest,
     Paused, PriorityGroup, Reset, ResetRequest, SequenceInfo, Stall, UnpinRequest,
 };
 pub use fill::{
-    DigestRequest, DigestShown, FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages,
-    MessageDigest,
+    DigestRequest, DigestShown, FILL_RESPONSE_TYPE, FillOrder, FillRecord, FillShown,
+    FoundMessages, MessageDigest,
 };
-pub use messages::{DeletionRequest, MessageRequest, MessageShown, PurgeRequest, Purged};
+pub use messages::{DeletionRequest, MessageGetResponse, MessageRequest, PurgeRequest, Purged};
 pub use status::{ConsumerStatus, StatusRequest, StreamStatus};
 pub use streams::{
     AccountInfo, AccountStats, Alternate, ApiCounts, Cluster, Desired, DesiredPeer, DesiredStatus,

@@ -331,7 +331,7 @@ pub struct Lost {
 }
 
 /// Maximum number of lost sequences in a response. nats-server has no limit.
-const LOST_SHOWN: usize = 1024;
+const LOST_SEQUENCES_MAX: usize = 1024;
 
 impl Lost {
     /// Collects the losses that are recent at wall-clock time `wall`, or that reach sequence
@@ -346,7 +346,7 @@ impl Lost {
         shown.sort_cold_by_key(|loss| loss.count());
         let mut msgs = Vec::new();
         for (place, loss) in shown.iter().enumerate() {
-            let share = (LOST_SHOWN - msgs.len()) / (shown.len() - place);
+            let share = (LOST_SEQUENCES_MAX - msgs.len()) / (shown.len() - place);
             msgs.extend(loss.sequences.clone().take(share));
         }
         msgs.sort_cold();

@@ -20,7 +20,7 @@ pub(super) struct Audit {
     pub(super) uploads: Vec<Upload>,
     /// The server's last full checkpoint. Reset to `None` if it is unreadable.
     pub(super) base: Option<CheckpointName>,
-    pub(super) pauses: Pauses,
+    pub(super) pauses: AuditSkips,
     /// Streams whose latest point depends on a missing object, with an error that names one such
     /// object.
     pub(super) lost: BTreeMap<u64, Error>,
@@ -30,7 +30,7 @@ pub(super) struct Audit {
 
 /// Number of upcoming audits that skip each of the expensive checks.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Pauses {
+pub(super) struct AuditSkips {
     streams: usize,
     servers: usize,
 }

@@ -1,7 +1,7 @@
 //! A unit of archiver work. A job may block on the bucket, so it runs on its own thread.
 
 use super::audit::Audit;
-use super::recorder::Draft;
+use super::recorder::PendingCheckpoint;
 use crate::bucket::{Bucket, Error};
 use crate::claims::{self, Claim};
 use crate::collector::{Collection, collect};
@@ -48,7 +48,7 @@ pub struct Job {
 pub(super) enum Work {
     /// Also yields the name of the store's last checkpoint, and the last readable checkpoint.
     Open(ClaimCheck, CheckpointName, Option<Checkpoint>),
-    Checkpoint(Draft),
+    Checkpoint(PendingCheckpoint),
     Audit(Audit),
     CheckClaims(ClaimCheck),
     Collect(Claim, Option<Collection>),

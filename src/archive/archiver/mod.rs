@@ -21,15 +21,15 @@ use crate::bucket::Error;
 use crate::claims::Claim;
 use crate::collector::Collection;
 use crate::deployment::Deployment;
-use crate::host::Census;
+use crate::host::StreamListing;
 use crate::upload::{Bundle, Uploader};
-use audit::{Audit, Pauses, Unconfirmed};
+use audit::{Audit, AuditSkips, Unconfirmed};
 use job::{ClaimCheck, Work};
 use recorder::{Due, Recorder};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use streams::{Outcome, Streams, Terms};
+use streams::{Outcome, Streams, UploadInputs};
 use trunkline_base::clock::Now;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
@@ -62,7 +62,7 @@ pub struct Archiver {
     /// Whether the last stream list started work that has not yet been followed by another list.
     is_round_open: bool,
     is_audit_due: bool,
-    audit_pauses: Pauses,
+    audit_pauses: AuditSkips,
     unconfirmed: Vec<Unconfirmed>,
     next_bundle: u64,
     /// A bundle whose upload failed and must be retried.
@@ -78,13 +78,13 @@ pub struct Archiver {
     retry_at: Now,
     retry_millis: u32,
     rng: Rng,
-    pub troubles: Troubles,
+    pub troubles: ArchiveAlerts,
     /// Pending lines for the server's log. The owner drains them.
     pub records: Vec<Record>,
 }
 
 #[derive(Debug, Default)]
-pub struct Troubles {
+pub struct ArchiveAlerts {
     pub unreachable: Option<String>,
     pub uncollected: Option<String>,
     pub damaged: Option<String>,
@@ -101,7 +101,7 @@ impl Archiver {
             recorder: Recorder::default(),
             is_round_open: false,
             is_audit_due: false,
-            audit_pauses: Pauses::default(),
+            audit_pauses: AuditSkips::default(),
             unconfirmed: Vec::new(),
             next_bundle: 1,
             unsent: None,
@@ -113,13 +113,13 @@ impl Archiver {
             claim_at: Now::NEVER,
             retry_at: Now::ZERO,
             retry_millis: 0,
-            troubles: Troubles::default(),
+            troubles: ArchiveAlerts::default(),
             records: Vec::new(),
         }
     }
 
-    pub fn follow_list(&mut self, census: Census, now: Now) {
-        self.take_census(census, true);
+    pub fn follow_list(&mut self, census: StreamListing, now: Now) {
+        self.apply_stream_list(census, true);
         self.streams.begin_round(self.terms(now));
         // Delay a checkpoint for at most one round of work.
         let has_work = self.has_round_work();
@@ -132,18 +132,18 @@ impl Archiver {
         self.is_round_open && !self.has_round_work()
     }
 
-    pub fn close_round(&mut self, census: Census) {
-        self.take_census(census, false);
+    pub fn close_round(&mut self, census: StreamListing) {
+        self.apply_stream_list(census, false);
         self.is_round_open = false;
         self.recorder.ask_for(Due::IfNeeded);
     }
 
     /// Forces a checkpoint at shutdown, to record the time of the last stream list.
-    pub fn ask_for_checkpoint(&mut self) {
+    pub fn request_checkpoint(&mut self) {
         self.recorder.ask_for(Due::Always);
     }
 
-    fn take_census(&mut self, census: Census, begins_round: bool) {
+    fn apply_stream_list(&mut self, census: StreamListing, begins_round: bool) {
         self.streams.take_list(census.streams);
         let own = || {
             self.setup
@@ -179,7 +179,7 @@ impl Archiver {
 
     /// Restores the deletions that the previous run left pending. Call it before the first stream
     /// list.
-    pub fn follow_deletions(&mut self, deletions: &Deletions, now: Now) {
+    pub fn restore_deletions(&mut self, deletions: &Deletions, now: Now) {
         let all = deletions
             .iter()
             .map(|(number, erasures)| TappedStream::deleted(*number, erasures.clone()));
@@ -271,7 +271,7 @@ impl Archiver {
         }
     }
 
-    pub fn has_jobs_out(&self) -> bool {
+    pub fn has_jobs_in_flight(&self) -> bool {
         self.jobs_out > 0
     }
 
@@ -296,7 +296,7 @@ impl Archiver {
             is_lasting.then(|| [&it.listed.account, &it.listed.name, why].map(String::clone))
         });
         let others = self.unconfirmed.iter();
-        let others = others.filter(|it| !self.streams.answers_for(it.number));
+        let others = others.filter(|it| !self.streams.is_responsible_for(it.number));
         own.chain(others.map(|it| {
             let state = match it.seconds {
                 Some(seconds) => format!("no server has confirmed it for {seconds} s"),
@@ -316,7 +316,7 @@ impl Archiver {
             return None;
         }
         let Some((_, claim)) = self.opened else {
-            return (self.jobs_out == 0).then(|| self.begin_anew(now));
+            return (self.jobs_out == 0).then(|| self.reopen_deployment(now));
         };
         if self.check_at <= now {
             self.check_at = Now::NEVER;
@@ -365,7 +365,7 @@ impl Archiver {
 
     /// Reopens the deployment. Runs at startup, and when the server's claim has disappeared because
     /// an operator resolved a fork or emptied the bucket.
-    fn begin_anew(&mut self, now: Now) -> Work {
+    fn reopen_deployment(&mut self, now: Now) -> Work {
         if let Some(bundle) = &mut self.unsent {
             for number in bundle.release_streams() {
                 self.streams.give_back(
@@ -496,8 +496,8 @@ impl Archiver {
             .push(Record::new(level, format!("The archive {rest}")));
     }
 
-    fn terms(&self, now: Now) -> Terms {
-        Terms {
+    fn terms(&self, now: Now) -> UploadInputs {
+        UploadInputs {
             next_bundle: self.next_bundle,
             settings: self.setup.settings,
             now,

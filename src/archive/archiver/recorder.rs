@@ -57,7 +57,7 @@ pub(super) enum Due {
 
 /// A checkpoint that is being uploaded.
 #[derive(Debug)]
-pub(super) struct Draft {
+pub(super) struct PendingCheckpoint {
     pub(super) name: CheckpointName,
     pub(super) content: Vec<u8>,
     records: Encoded,
@@ -126,7 +126,7 @@ impl Recorder {
         (writer, next_bundle): (u64, u64),
         settings: &Settings,
         now: Now,
-    ) -> Option<Draft> {
+    ) -> Option<PendingCheckpoint> {
         if self.is_out || self.due == Due::No {
             return None;
         }
@@ -170,7 +170,7 @@ impl Recorder {
         }
         self.attempts += 1;
         self.is_out = true;
-        Some(Draft {
+        Some(PendingCheckpoint {
             name: head.name,
             content,
             records,
@@ -178,7 +178,7 @@ impl Recorder {
         })
     }
 
-    pub(super) fn finish(&mut self, draft: Draft, is_stored: bool) {
+    pub(super) fn finish(&mut self, draft: PendingCheckpoint, is_stored: bool) {
         self.is_out = false;
         if !is_stored {
             return self.ask_for(Due::Always);

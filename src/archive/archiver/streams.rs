@@ -48,14 +48,14 @@ pub(super) enum Outcome {
 
 /// The inputs that determine a stream's [`Need`].
 #[derive(Clone, Copy)]
-pub(super) struct Terms {
+pub(super) struct UploadInputs {
     pub(super) next_bundle: u64,
     pub(super) settings: Settings,
     pub(super) now: Now,
 }
 
 impl Entry {
-    fn need(&self, terms: Terms) -> Option<Need> {
+    fn need(&self, terms: UploadInputs) -> Option<Need> {
         let uploader = self.uploader.as_ref()?;
         uploader.need(&self.listed, terms.next_bundle, &terms.settings, terms.now)
     }
@@ -148,7 +148,7 @@ impl Streams {
             } else if begins_round {
                 entry.surely_until = own.whole_until;
             }
-            if entry.absences == 0 && home.is_some_and(|it| it.is_level(entry.listed.state)) {
+            if entry.absences == 0 && home.is_some_and(|it| it.matches_stored(entry.listed.state)) {
                 own.whole_until = listed_at;
                 own.bundles_end = next_bundle;
             }
@@ -156,7 +156,7 @@ impl Streams {
     }
 
     /// Queues the streams in the last list that need a new point.
-    pub(super) fn begin_round(&mut self, terms: Terms) {
+    pub(super) fn begin_round(&mut self, terms: UploadInputs) {
         self.all.retain(|_, entry| !entry.is_over());
         self.for_delta.retain(|it| self.all.contains_key(it));
         self.for_manifest.retain(|it| self.all.contains_key(it));
@@ -173,7 +173,7 @@ impl Streams {
         !self.for_delta.is_empty() || !self.for_manifest.is_empty()
     }
 
-    pub(super) fn answers_for(&self, number: u64) -> bool {
+    pub(super) fn is_responsible_for(&self, number: u64) -> bool {
         self.all.get(&number).is_some_and(|it| it.absences == 0)
     }
 
@@ -193,7 +193,7 @@ impl Streams {
             .collect()
     }
 
-    pub(super) fn doubt(&mut self, number: u64, terms: Terms) {
+    pub(super) fn doubt(&mut self, number: u64, terms: UploadInputs) {
         if let Some(entry) = self.all.get_mut(&number) {
             entry.is_doubted = true;
             self.enqueue(number, terms);
@@ -207,7 +207,7 @@ impl Streams {
         }
     }
 
-    pub(super) fn take_bundle(&mut self, terms: Terms) -> Option<Bundle> {
+    pub(super) fn take_bundle(&mut self, terms: UploadInputs) -> Option<Bundle> {
         let mut bundle = Bundle::default();
         let mut total = 0;
         while total < terms.settings.object_bytes
@@ -241,7 +241,7 @@ impl Streams {
         number: u64,
         uploader: Uploader,
         outcome: Outcome,
-        terms: Terms,
+        terms: UploadInputs,
     ) {
         let entry = self
             .all
@@ -272,7 +272,7 @@ impl Streams {
         entry
     }
 
-    fn enqueue(&mut self, number: u64, terms: Terms) {
+    fn enqueue(&mut self, number: u64, terms: UploadInputs) {
         let entry = self.all.get_mut(&number).expect("the caller has found it");
         if let Some(uploader) = &mut entry.uploader
             && std::mem::take(&mut entry.is_doubted)

@@ -206,7 +206,7 @@ fn fetch_part(
     stream: u64,
 ) -> Result<Fetched, Error> {
     let key = &deployment.key;
-    let name = deployment.whole_name(path);
+    let name = deployment.full_name(path);
     let mut head = Vec::new();
     let index = match index {
         Some(index) => index,

@@ -5,7 +5,7 @@ use super::busy_world;
 use super::store::Stream;
 use super::world::{World, reader_of};
 use crate::losses::{ArchivedLoss, dismiss};
-use crate::survey::{Standing, whole_until};
+use crate::survey::{ArchiveStatus, whole_until};
 use crate::verify::verify;
 use trunkline_log::{LOSSES_STATE, Loss, LossCause, Losses, SavedState};
 
@@ -62,7 +62,7 @@ fn the_point_before_a_loss_outlives_the_history_and_a_second_loss() {
     let deployment = world.deployment();
     assert_eq!(verify(&deployment, &mut |_| {}), Ok([].into()));
     let then = world.findings(loss.before).remove(0);
-    assert!(matches!(then.standing, Standing::Whole(_)), "{then:?}");
+    assert!(matches!(then.standing, ArchiveStatus::Whole(_)), "{then:?}");
     let mut reader = reader_of(&deployment);
     let point = reader.point(&then.manifests, loss.before).unwrap().unwrap();
     assert_eq!(point.inventory.alive.len(), messages);

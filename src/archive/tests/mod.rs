@@ -11,7 +11,7 @@ mod world;
 
 use crate::format::frames::{open, seal};
 use crate::format::keys::MasterKey;
-use crate::survey::{Standing, whole_until};
+use crate::survey::{ArchiveStatus, whole_until};
 use crate::verify::verify;
 use bucket::{HOUR, SECOND};
 use store::Stream;
@@ -134,7 +134,10 @@ fn a_stream_that_is_gone_is_a_gap_and_keeps_no_bundle() {
     world.live(100, HOUR);
     assert_eq!(names(&world, "bundles/"), [""; 0]);
     let first = world.findings(u64::MAX).remove(0);
-    assert!(matches!(first.standing, Standing::Gone(_)), "{first:?}");
+    assert!(
+        matches!(first.standing, ArchiveStatus::Gone(_)),
+        "{first:?}"
+    );
     let messages = first.reached.unwrap().messages;
     assert_eq!(messages, gone.run.model.messages.len() as u64);
 }

@@ -3,7 +3,7 @@
 
 use super::Mutant;
 use super::bucket::{SECOND, SimBucket};
-use crate::{Census, Error, Host};
+use crate::{Error, Host, StreamListing};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 use trunkline_log::tap::{
-    Catalog, CatalogStream, Chunk, ERASED_STATE, TapRefusal, TapRequest, TapState, TappedStream,
+    Catalog, CatalogStream, Chunk, ERASED_STATE, TapError, TapRequest, TapState, TappedStream,
 };
 use trunkline_log::testing::Run;
 use trunkline_log::testing::model::{Message, Model};
@@ -78,7 +78,7 @@ impl Stream {
         {
             self.run.remove(message.sequence);
             if is_noted {
-                self.run.log.note_erasure(message.sequence);
+                self.run.log.record_erasure(message.sequence);
             }
             self.flush();
             self.erased.push(message);
@@ -153,7 +153,7 @@ impl Store {
         }
     }
 
-    pub(super) fn census(&mut self) -> Census {
+    pub(super) fn census(&mut self) -> StreamListing {
         let time = self.time_of_day();
         let listed = |number: &u64| CatalogStream {
             number: *number,
@@ -163,7 +163,7 @@ impl Store {
             is_excluded: false,
         };
         let streams = self.streams.get_mut().keys().map(listed).collect();
-        Census {
+        StreamListing {
             time,
             streams: self.list(),
             catalog: Some(Catalog {
@@ -196,10 +196,10 @@ impl Store {
 }
 
 impl Host for Store {
-    fn ask(&self, number: u64, request: TapRequest) -> Result<Chunk, TapRefusal> {
+    fn ask(&self, number: u64, request: TapRequest) -> Result<Chunk, TapError> {
         let mut streams = self.streams.borrow_mut();
         let mut ledger = self.ledger.borrow_mut();
-        let stream = streams.get_mut(&number).ok_or(TapRefusal::Elsewhere)?;
+        let stream = streams.get_mut(&number).ok_or(TapError::Elsewhere)?;
         if self.is_busy && self.random().is_multiple_of(3) {
             stream.run.change(6);
         }
@@ -225,7 +225,7 @@ impl Host for Store {
                     .push((stream.run.log.end(), cut.time, stream.run.model.clone()));
                 states.retain(|_| self.mutant != Some(Mutant::HidesStates));
             }
-            Err(TapRefusal::Wait) if !self.is_busy || self.random().is_multiple_of(2) => {
+            Err(TapError::Wait) if !self.is_busy || self.random().is_multiple_of(2) => {
                 stream.flush()
             }
             _ => {}

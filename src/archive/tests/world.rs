@@ -14,7 +14,7 @@ use crate::format::names::ManifestKind;
 use crate::format::points::{Point, encoded_messages};
 use crate::losses::dismiss;
 use crate::reader::Reader;
-use crate::survey::{Finding, Standing, Survey, whole_until};
+use crate::survey::{ArchiveStatus, StreamFinding, Survey, whole_until};
 use crate::{Host, Settings, claims, verify};
 use std::collections::BTreeSet;
 use std::io::Cursor;
@@ -350,7 +350,7 @@ impl World {
         }
     }
 
-    pub(super) fn findings(&self, at: u64) -> Vec<Finding> {
+    pub(super) fn findings(&self, at: u64) -> Vec<StreamFinding> {
         let deployment = self.deployment();
         let mut reader = reader_of(&deployment);
         let survey = Survey::read(&deployment, at, &mut reader.faults).unwrap();
@@ -379,7 +379,7 @@ impl World {
         self.dismiss_setbacks();
         // A crash may have lost some pending deletions.
         for one in self.findings(u64::MAX) {
-            if matches!(one.standing, Standing::Gone(_)) {
+            if matches!(one.standing, ArchiveStatus::Gone(_)) {
                 forget(&self.deployment(), one.number, self.bucket.pass(0)).unwrap();
             }
         }

@@ -3,23 +3,23 @@
 //! Invariant: a failed bundle upload is retried unchanged, so a gap in a writer's bundle numbers
 //! means a lost object.
 
-use super::{Context, Follower, PATIENCE, follow_request};
+use super::{Context, Follower, STREAM_TIMEOUT, follow_request};
 use crate::bucket::Error;
 use crate::format::bundles::Parts;
 use crate::format::names::BundleName;
 use crate::format::points::Delta;
-use trunkline_log::tap::{Cut, TapRefusal, TapRequest};
+use trunkline_log::tap::{Cut, TapError, TapRequest};
 use trunkline_log::{Change, Sequence};
 
 #[derive(Debug, Default)]
 pub(crate) struct Bundle {
-    drafts: Vec<Draft>,
+    drafts: Vec<PendingDelta>,
     /// The time of the earliest delta, and the content. `None` until the deltas are gathered.
     gathered: Option<(Option<u64>, Parts)>,
 }
 
 #[derive(Debug)]
-struct Draft {
+struct PendingDelta {
     follower: Box<Follower>,
     from: Sequence,
     changes: Vec<u8>,
@@ -43,7 +43,7 @@ impl Bundle {
             .as_ref()
             .expect("a delta has a manifest")
             .next;
-        self.drafts.push(Draft {
+        self.drafts.push(PendingDelta {
             follower,
             from,
             changes: Vec::new(),
@@ -107,17 +107,17 @@ impl Bundle {
 }
 
 /// Polls the streams round-robin, so that their waits for disks and replicas overlap.
-fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Parts) {
+fn gather(drafts: &mut [PendingDelta], context: &Context<'_>) -> (Option<u64>, Parts) {
     let host = context.host;
     let mut room = 2 * context.settings.object_bytes;
-    let mut open: Vec<&mut Draft> = drafts.iter_mut().collect();
+    let mut open: Vec<&mut PendingDelta> = drafts.iter_mut().collect();
     let mut moved_at = host.now();
-    while !open.is_empty() && host.now().since(moved_at) < PATIENCE {
+    while !open.is_empty() && host.now().since(moved_at) < STREAM_TIMEOUT {
         let mut has_moved = false;
         for draft in &mut open {
             match draft.step(&mut room, context) {
                 Ok(()) => has_moved = true,
-                Err(TapRefusal::Wait) => {}
+                Err(TapError::Wait) => {}
                 Err(_) => (draft.stage, draft.follower.has_loose_changes) = (Stage::Left, true),
             }
         }
@@ -140,8 +140,8 @@ fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Parts) {
     (earliest, content)
 }
 
-impl Draft {
-    fn step(&mut self, room: &mut usize, context: &Context<'_>) -> Result<(), TapRefusal> {
+impl PendingDelta {
+    fn step(&mut self, room: &mut usize, context: &Context<'_>) -> Result<(), TapError> {
         if let Stage::Confirming(cut) = &mut self.stage {
             self.follower.try_ask(TapRequest::Confirm, context.host)?;
             self.stage = Stage::Ready(std::mem::take(cut));

@@ -11,17 +11,17 @@ use crate::format::points::{Segment, encoded_messages};
 use roaring::RoaringTreemap;
 use std::ops::RangeInclusive;
 use trunkline_base::clock::Now;
-use trunkline_log::tap::{Chunk, Cut, TapRefusal, TapRequest};
+use trunkline_log::tap::{Chunk, Cut, TapError, TapRequest};
 use trunkline_log::{Change, Sequence};
 
 /// Number of segments after which a job yields to other streams.
-const SEGMENTS_A_JOB: usize = 4;
+const SEGMENTS_PER_JOB: usize = 4;
 /// Maximum number of half-empty segments rewritten for one manifest.
 const COMPACTED_MAX: usize = 32;
 
 /// The messages of a segment that has not been uploaded yet.
 #[derive(Default)]
-struct Draft {
+struct PendingSegment {
     bytes: Vec<u8>,
     first: Option<Sequence>,
     messages: u64,
@@ -29,7 +29,7 @@ struct Draft {
     last_chunk: usize,
 }
 
-impl Draft {
+impl PendingSegment {
     /// Starts the next segment, reusing the buffer.
     fn clear(&mut self) {
         self.bytes.clear();
@@ -64,12 +64,12 @@ impl Follower {
             self.plan(is_active, context.host.now());
         }
         let mut uploads = 0;
-        let mut draft = Draft::default();
+        let mut draft = PendingSegment::default();
         let mut states = Vec::new();
         while let Some(range) = self.next_outdated(context) {
             self.rewrite(range, context)?;
             uploads += 1;
-            if uploads == SEGMENTS_A_JOB {
+            if uploads == SEGMENTS_PER_JOB {
                 return Ok(false);
             }
         }
@@ -103,7 +103,7 @@ impl Follower {
             if let Some(cut) = chunk.cut {
                 self.commit(&cut, [draft.bytes, states], is_active, context)?;
                 return Ok(true);
-            } else if uploads == SEGMENTS_A_JOB {
+            } else if uploads == SEGMENTS_PER_JOB {
                 return Ok(false);
             }
         }
@@ -171,7 +171,7 @@ impl Follower {
         let bytes = context.settings.chunk_bytes();
         let mut from = segments[*places.start()].first;
         let end = segments[*places.end()].last + 1;
-        let mut draft = Draft::default();
+        let mut draft = PendingSegment::default();
         while from < end {
             let chunk = self.ask(TapRequest::Read { from, end, bytes }, context.host)?;
             draft.add(&chunk);
@@ -183,7 +183,11 @@ impl Follower {
     }
 
     /// Uploads `draft` as a segment. Returns `None` if it has no messages.
-    fn upload(&self, draft: &Draft, context: &Context<'_>) -> Result<Option<Segment>, Error> {
+    fn upload(
+        &self,
+        draft: &PendingSegment,
+        context: &Context<'_>,
+    ) -> Result<Option<Segment>, Error> {
         let last = encoded_messages(&draft.bytes[draft.last_chunk..]).last();
         let Some((first, (last, message))) = draft.first.zip(last) else {
             return Ok(None);
@@ -220,7 +224,7 @@ impl Follower {
         if self.chain.take().is_none()
             && context.deployment.newest_manifest(self.stream)? != self.base
         {
-            return Err(TapRefusal::Detached.into());
+            return Err(TapError::Detached.into());
         }
         let name = ManifestName {
             stream: self.stream,

@@ -25,7 +25,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::codec::Put;
 use trunkline_log::Sequence;
-use trunkline_log::tap::{Archived, Chunk, Cut, TapRefusal, TapRequest, TapState, TappedStream};
+use trunkline_log::tap::{Archived, Chunk, Cut, TapError, TapRequest, TapState, TappedStream};
 
 pub(crate) use bundle::Bundle;
 
@@ -35,7 +35,7 @@ const OPEN_FOR: Duration = Duration::from_secs(6 * 3600);
 /// to [`OPEN_FOR`].
 const ERASURES_MAX: usize = 4096;
 /// Timeout for a stream's response. After it, the stream is retried in a later interval.
-const PATIENCE: Duration = Duration::from_secs(3);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The environment of one job.
 pub(crate) struct Context<'a> {
@@ -119,7 +119,7 @@ impl Uploader {
     }
 
     /// Returns whether a stream in `state` matches [`Uploader::stored`].
-    pub(crate) fn is_level(&self, state: TapState) -> bool {
+    pub(crate) fn matches_stored(&self, state: TapState) -> bool {
         match (self, state) {
             (Uploader::Dormant(_), TapState::Unloaded) => true,
             (Uploader::Following(own), TapState::Unchanged) => {
@@ -167,7 +167,7 @@ impl Uploader {
         context: &Context<'_>,
     ) -> Result<bool, Error> {
         match (&*self, stream.state) {
-            (_, TapState::Offline) => return Err(TapRefusal::Elsewhere.into()),
+            (_, TapState::Offline) => return Err(TapError::Elsewhere.into()),
             (_, TapState::Deleted | TapState::Excluded) => {
                 *self = Uploader::Unknown;
                 let author = (context.host.time_of_day(), context.writer);
@@ -195,7 +195,7 @@ impl Uploader {
             return Ok(true);
         };
         let result = own.write_manifest(stream.state != TapState::Unchanged, context);
-        if result == Err(Error::Stream(TapRefusal::Detached)) {
+        if result == Err(Error::Stream(TapError::Detached)) {
             *self = Uploader::Unknown;
         }
         result
@@ -241,7 +241,7 @@ pub(crate) fn write_end(
 
 impl Follower {
     /// Sends one request to the stream, and applies the response to the inventory.
-    fn try_ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapRefusal> {
+    fn try_ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapError> {
         let chunk = host.ask(self.stream, request)?;
         let inventory = &mut self.inventory;
         self.has_loose_changes = true;
@@ -258,7 +258,7 @@ impl Follower {
                 "the tap notes each removal"
             );
             if inventory.alive.len() != cut.messages {
-                return Err(TapRefusal::Detached);
+                return Err(TapError::Detached);
             }
             inventory.erased.extend(&cut.erasures);
             self.erasures.clone_from(&cut.erasures);
@@ -270,11 +270,11 @@ impl Follower {
         Ok(chunk)
     }
 
-    fn ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapRefusal> {
-        let until = host.now().after(PATIENCE);
+    fn ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapError> {
+        let until = host.now().after(STREAM_TIMEOUT);
         loop {
             match self.try_ask(request, host) {
-                Err(TapRefusal::Wait) if host.now() < until => host.pause(),
+                Err(TapError::Wait) if host.now() < until => host.pause(),
                 answer => return answer,
             }
         }

@@ -87,7 +87,7 @@ impl Reason {
 
 /// The party affected by a failure. Unknown or inapplicable fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Whom {
+pub struct AffectedParty {
     pub account: String,
     pub stream: String,
     pub consumer: String,
@@ -123,7 +123,7 @@ pub struct Failure {
     /// A description of the reason, visible to everyone who may see alerts.
     pub text: Cow<'static, str>,
     pub count: u64,
-    pub whom: Whom,
+    pub whom: AffectedParty,
     pub example: Example,
 }
 
@@ -147,7 +147,7 @@ impl Failure {
                 text
             },
             count: 1,
-            whom: Whom::default(),
+            whom: AffectedParty::default(),
             example: Example::default(),
         }
     }

@@ -8,7 +8,7 @@
 //! - An account with less than an equal share of the rows takes one from the account with the most.
 //! - Expected failures cannot crowd out all other rows.
 
-use super::{Failure, Reason, Whom, kept};
+use super::{AffectedParty, Failure, Reason, kept};
 use crate::clock::Now;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -29,7 +29,7 @@ const ACCOUNT_ROWS_MAX: usize = 128;
 
 #[derive(Debug, Default)]
 pub struct FailureTable {
-    rows: BTreeMap<RowKey, Counted>,
+    rows: BTreeMap<RowKey, FailureRow>,
     /// The number of detailed rows of each account that has any.
     detailed: BTreeMap<String, usize>,
     /// Totals since startup.
@@ -42,7 +42,7 @@ pub struct FailureTable {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RowKey {
     reason: Reason,
-    whom: Whom,
+    whom: AffectedParty,
     /// The first token of the subject, so that one frequently failing subject does not hide others.
     topic: String,
 }
@@ -63,7 +63,7 @@ impl RowKey {
 }
 
 #[derive(Clone, Debug)]
-struct Counted {
+struct FailureRow {
     /// The latest failure, without its party.
     last: Failure,
     /// Counts, indexed by step number modulo `STEPS`.
@@ -97,7 +97,7 @@ fn first_step(now: Now) -> u64 {
     (step_of(now) + 1).saturating_sub(STEPS as u64)
 }
 
-impl Counted {
+impl FailureRow {
     fn is_recent(&self, now: Now) -> bool {
         step_of(self.last_at) >= first_step(now)
     }
@@ -115,7 +115,7 @@ impl Counted {
     }
 
     /// Adds the counts of another row.
-    fn merge(&mut self, mut other: Counted) {
+    fn merge(&mut self, mut other: FailureRow) {
         if other.last_at > self.last_at {
             std::mem::swap(self, &mut other);
         }
@@ -125,7 +125,7 @@ impl Counted {
         self.first_at = self.first_at.min(other.first_at);
     }
 
-    fn recent(&self, whom: &Whom, now: Now) -> Recent {
+    fn recent(&self, whom: &AffectedParty, now: Now) -> Recent {
         let steps = first_step(now)..=step_of(self.last_at);
         let counts = steps.map(|step| self.steps[place_of(step)]);
         let window_start = Duration::from_secs(first_step(now) * STEP_SECONDS);
@@ -149,7 +149,7 @@ impl FailureTable {
         if std::mem::replace(&mut self.swept_in, step_of(now)) != step_of(now) {
             self.sweep(now);
         }
-        let key = self.with_room(RowKey {
+        let key = self.admit_key(RowKey {
             reason: failure.reason,
             topic: kept(failure.example.topic()),
             whom: std::mem::take(&mut failure.whom),
@@ -158,7 +158,7 @@ impl FailureTable {
             if key.is_detailed() {
                 *self.detailed.entry(key.whom.account.clone()).or_default() += 1;
             }
-            Counted {
+            FailureRow {
                 last: failure.clone(),
                 steps: [0; STEPS],
                 first_at: now,
@@ -182,7 +182,7 @@ impl FailureTable {
     }
 
     /// Returns the most specific key that has a row, or for which one can be added.
-    fn with_room(&mut self, key: RowKey) -> RowKey {
+    fn admit_key(&mut self, key: RowKey) -> RowKey {
         if self.has_room(&key, ROWS_MAX) || key.is_detailed() && self.evict_for(&key) {
             return key;
         }
@@ -192,12 +192,12 @@ impl FailureTable {
     /// Returns the key of the account-wide row, or of the server-wide row if the table is full.
     fn summary_key(&self, mut key: RowKey) -> RowKey {
         key.topic = String::new();
-        key.whom = Whom {
+        key.whom = AffectedParty {
             account: key.whom.account,
-            ..Whom::default()
+            ..AffectedParty::default()
         };
         if !self.has_room(&key, ROWS_MAX + ACCOUNT_ROWS_MAX) {
-            key.whom = Whom::default();
+            key.whom = AffectedParty::default();
         }
         key
     }

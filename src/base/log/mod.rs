@@ -108,29 +108,29 @@ pub struct About {
     pub number: ClientNumber,
     pub origin: PeerAddress,
     /// `None` until the client has logged in.
-    pub party: Option<Arc<Party>>,
+    pub party: Option<Arc<ClientIdentity>>,
     /// Length of the text prefix that repeats these fields.
     pub prefix: usize,
 }
 
 /// The identity of a connection's client. Unknown fields are empty, and none is secret.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Party {
-    /// The concatenated fields. Every connection holds a `Party`, so it must be small.
+pub struct ClientIdentity {
+    /// The concatenated fields. Every connection holds a `ClientIdentity`, so it must be small.
     text: Box<str>,
     /// The offsets of the second, third and fourth fields.
     starts: [u32; 3],
 }
 
-impl Party {
-    pub fn new(shown: &str, program: &str, account: &str, user: &str) -> Party {
+impl ClientIdentity {
+    pub fn new(shown: &str, program: &str, account: &str, user: &str) -> ClientIdentity {
         let mut end = 0;
         let starts = [shown, program, account].map(|field| {
             end += field.len();
             u32::try_from(end).expect("names fit a control line")
         });
         let text = [shown, program, account, user].concat().into();
-        Party { text, starts }
+        ClientIdentity { text, starts }
     }
 
     /// The client as nats-server logs it, with quotes: `"v1.0:go:name" - "$G/user:bob"`.
@@ -178,16 +178,16 @@ impl Log {
     /// Adds a rate-limited line, for events that a client can trigger a million times per second.
     /// One line per key is logged each second, followed by the key and the number of suppressed
     /// lines.
-    pub fn add_seldom(&mut self, now: Now, level: Level, key: &str, line: impl Into<Line>) {
+    pub fn add_rate_limited(&mut self, now: Now, level: Level, key: &str, line: impl Into<Line>) {
         self.tell_repeats(now);
         if self.repeats.admits(now, level, key) {
             self.add(level, line);
         }
     }
 
-    /// Like `add_seldom`, for a line about one client. The text is the key, and the number of keys
-    /// per client is limited.
-    pub fn add_seldom_of_client(&mut self, now: Now, level: Level, line: Line) {
+    /// Like `add_rate_limited`, for a line about one client. The text is the key, and the number of
+    /// keys per client is limited.
+    pub fn add_rate_limited_for_client(&mut self, now: Now, level: Level, line: Line) {
         self.tell_repeats(now);
         if self.repeats.admits_of_client(now, level, &line) {
             self.add(level, line);

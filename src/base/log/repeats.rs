@@ -31,7 +31,7 @@ pub(super) struct Repeats {
     /// Lines about clients, keyed by text. `of_all` has the other lines, by key.
     of_clients: BTreeMap<Box<str>, Seen>,
     of_all: BTreeMap<Box<str>, Seen>,
-    clients: BTreeMap<ClientNumber, Talker>,
+    clients: BTreeMap<ClientNumber, ClientLines>,
     /// Number of lines suppressed by [`LINES_MAX`].
     others: u64,
     left_out: bool,
@@ -46,7 +46,7 @@ struct Seen {
 
 /// The line counts of one client.
 #[derive(Debug)]
-struct Talker {
+struct ClientLines {
     about: Box<About>,
     /// The prefix of the client's lines.
     label: Box<str>,
@@ -89,7 +89,9 @@ impl Repeats {
             let seen = Seen::first(level, Some(about.clone()));
             self.of_clients.insert(line.text().into(), seen);
             let talker = self.clients.entry(about.number);
-            talker.or_insert_with(|| Talker::new(line, about)).lines += 1;
+            talker
+                .or_insert_with(|| ClientLines::new(line, about))
+                .lines += 1;
             return true;
         }
         self.left_out = true;
@@ -143,9 +145,9 @@ impl Seen {
     }
 }
 
-impl Talker {
-    fn new(line: &Line, about: &About) -> Talker {
-        Talker {
+impl ClientLines {
+    fn new(line: &Line, about: &About) -> ClientLines {
+        ClientLines {
             about: Box::new(about.clone()),
             label: line.text()[..about.prefix].into(),
             lines: 0,
@@ -173,9 +175,9 @@ mod tests {
         let mut log = Log::default();
         for millis in 0..4 {
             let line = format!("cid:{millis} - too many");
-            log.add_seldom(at(millis), Level::Error, "too many", line);
+            log.add_rate_limited(at(millis), Level::Error, "too many", line);
         }
-        log.add_seldom(at(5), Level::Error, "too large", "cid:9 - too large");
+        log.add_rate_limited(at(5), Level::Error, "too large", "cid:9 - too large");
         assert_eq!(
             texts(&mut log),
             ["cid:0 - too many", "cid:9 - too large"],
@@ -187,7 +189,7 @@ mod tests {
         log.tell_repeats(at(1000));
         assert_eq!(texts(&mut log), ["too many (3 more within a second)"]);
         assert_eq!(log.deadline(), None);
-        log.add_seldom(at(1001), Level::Error, "too many", "cid:5 - too many");
+        log.add_rate_limited(at(1001), Level::Error, "too many", "cid:5 - too many");
         assert_eq!(texts(&mut log), ["cid:5 - too many"], "a new second");
         assert_eq!(log.deadline(), None, "nothing was left out");
     }
@@ -196,9 +198,9 @@ mod tests {
     fn the_count_precedes_the_first_line_of_the_next_second() {
         let mut log = Log::default();
         for _ in 0..2 {
-            log.add_seldom(at(0), Level::Warn, "key", "line");
+            log.add_rate_limited(at(0), Level::Warn, "key", "line");
         }
-        log.add_seldom(at(5000), Level::Warn, "key", "line");
+        log.add_rate_limited(at(5000), Level::Warn, "key", "line");
         let wanted = ["line", "key (1 more within a second)", "line"];
         assert_eq!(texts(&mut log), wanted);
     }
@@ -218,17 +220,17 @@ mod tests {
     fn lines_of_one_client_are_limited_and_hide_no_others() {
         let mut log = Log::default();
         for number in 0..LINES_OF_ONE_MAX + 2 {
-            log.add_seldom_of_client(
+            log.add_rate_limited_for_client(
                 at(0),
                 Level::Error,
                 line_of(1, &format!("subject {number}")),
             );
         }
         assert_eq!(texts(&mut log).len(), LINES_OF_ONE_MAX);
-        log.add_seldom_of_client(at(0), Level::Error, line_of(1, "subject 0"));
+        log.add_rate_limited_for_client(at(0), Level::Error, line_of(1, "subject 0"));
         assert!(log.is_empty(), "an equal one is counted with its equals");
-        log.add_seldom_of_client(at(0), Level::Error, line_of(2, "another"));
-        log.add_seldom(at(0), Level::Error, "full", "the server is full");
+        log.add_rate_limited_for_client(at(0), Level::Error, line_of(2, "another"));
+        log.add_rate_limited(at(0), Level::Error, "full", "the server is full");
         assert_eq!(texts(&mut log), ["cid:2 - another", "the server is full"]);
         log.tell_repeats(at(1000));
         let told = log.take();
@@ -253,13 +255,13 @@ mod tests {
         for number in 0..LINES_OF_ONE_MAX {
             for client in 0..clients {
                 let text = format!("subject {number}");
-                log.add_seldom_of_client(at(0), Level::Error, line_of(client, &text));
+                log.add_rate_limited_for_client(at(0), Level::Error, line_of(client, &text));
             }
         }
         assert_eq!(texts(&mut log).len(), LINES_MAX);
-        log.add_seldom_of_client(at(0), Level::Error, line_of(clients, "late"));
+        log.add_rate_limited_for_client(at(0), Level::Error, line_of(clients, "late"));
         for number in 0..=LINES_MAX {
-            log.add_seldom(at(0), Level::Error, &format!("key {number}"), "ours");
+            log.add_rate_limited(at(0), Level::Error, &format!("key {number}"), "ours");
         }
         assert_eq!(
             texts(&mut log).len(),

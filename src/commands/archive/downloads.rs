@@ -46,17 +46,17 @@ impl Downloads {
         let _ = fs::remove_dir_all(&self.path);
     }
 
-    fn has_room(&self) -> bool {
+    fn check_free_space(&self) -> bool {
         if self.has_given_up.load(Ordering::Relaxed) {
             return false;
         }
         let free =
             rustix::fs::statvfs(&self.path).map(|it| it.f_bavail.saturating_mul(it.f_frsize));
-        let has_room = free.is_ok_and(|it| it >= FREE_BYTES_MIN);
-        if !has_room {
+        let check_free_space = free.is_ok_and(|it| it >= FREE_BYTES_MIN);
+        if !check_free_space {
             self.remove();
         }
-        has_room
+        check_free_space
     }
 
     /// Returns the cache path of an object. Object names contain only digits, letters, dashes and
@@ -70,17 +70,17 @@ impl Cache for Downloads {
     fn get(&self, name: &str) -> Option<Vec<u8>> {
         let object = fs::read(self.file(name)).ok();
         // Check the free space on reads too, since each object read makes the store grow.
-        self.has_room();
+        self.check_free_space();
         object
     }
 
     fn put(&self, name: &str, object: &[u8]) {
-        if self.has_room() && fs::write(self.file(name), object).is_err() {
+        if self.check_free_space() && fs::write(self.file(name), object).is_err() {
             self.remove();
         }
     }
 
     fn wants(&self, name: &str) -> bool {
-        self.has_room() && !self.file(name).exists()
+        self.check_free_space() && !self.file(name).exists()
     }
 }

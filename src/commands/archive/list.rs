@@ -1,12 +1,12 @@
 //! `trunkline archive list`: shows the streams of a deployment, and the time range that each can be
 //! restored to.
 
-use super::{Views, shown_time, spool, verdict};
+use super::{Views, format_time, spool, verdict};
 use crate::output::show_line;
 use std::collections::BTreeMap;
 use trunkline_archive::claims::Claim;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{Standing, Survey};
+use trunkline_archive::survey::{ArchiveStatus, Survey};
 use trunkline_base::cold::SortCold;
 
 pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
@@ -20,17 +20,17 @@ pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
             continue;
         };
         let end = match one.standing {
-            Standing::Deleted(time) => Some(time),
-            Standing::Excluded => one.manifests.last().map(|it| it.time),
+            ArchiveStatus::Deleted(time) => Some(time),
+            ArchiveStatus::Excluded => one.manifests.last().map(|it| it.time),
             _ => None,
         };
         rows.push([
             format!("{}/{}", one.account.escape_debug(), one.name.escape_debug()),
-            shown_time(first.time),
-            shown_time(reached.time),
+            format_time(first.time),
+            format_time(reached.time),
             reached.messages.to_string(),
             reached.last.to_string(),
-            end.map(shown_time).unwrap_or_default(),
+            end.map(format_time).unwrap_or_default(),
         ]);
     }
     rows.sort_cold();
@@ -79,8 +79,8 @@ pub(super) fn show_fork<'a>(claims: impl Iterator<Item = &'a Claim>) {
     for (first, last, writer) in periods {
         show_line(format_args!(
             "  writer {writer:016x} began at {}, and made its last claim at {}",
-            shown_time(first),
-            shown_time(last)
+            format_time(first),
+            format_time(last)
         ));
     }
     show_line(

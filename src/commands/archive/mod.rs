@@ -204,7 +204,7 @@ fn spool() -> Result<Box<dyn Spool>, String> {
 
 /// Formats a time in milliseconds. Rounds up, so that passing the text to `--at` includes the
 /// point.
-fn shown_time(nanos: u64) -> String {
+fn format_time(nanos: u64) -> String {
     let time = jiff::Timestamp::from_millisecond(nanos.div_ceil(1_000_000).cast_signed());
     format!("{:.3}", time.unwrap_or_default())
 }

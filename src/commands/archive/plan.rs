@@ -7,13 +7,13 @@
 //!   by later acks are restored. So at worst, work is repeated.
 //! - No origin reuses a sequence that a mirror already has, or that a source would skip.
 
-use super::shown_time;
+use super::format_time;
 use super::verdict::title;
 use crate::output::show_line;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{Finding, Standing};
+use trunkline_archive::survey::{ArchiveStatus, StreamFinding};
 use trunkline_jetstream::config::{Retention, Storage, StreamSource};
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::portable::{PortableStream, SourcePositions};
@@ -38,7 +38,11 @@ pub(super) struct Plan {
 }
 
 /// Computes the plan, and prints each adjustment.
-pub(super) fn plan(reader: &mut Reader<'_>, findings: &[Finding], at: u64) -> Result<Plan, String> {
+pub(super) fn plan(
+    reader: &mut Reader<'_>,
+    findings: &[StreamFinding],
+    at: u64,
+) -> Result<Plan, String> {
     let mut all = Definitions::new();
     for one in findings.iter().filter(|it| it.standing.is_restored()) {
         let mut stream = definition(&point_of(reader, one, at)?)?;
@@ -71,7 +75,7 @@ pub(super) fn plan(reader: &mut Reader<'_>, findings: &[Finding], at: u64) -> Re
     }
     for (key, stream) in &all {
         for source in stream.config.origins() {
-            plan.fit_source(&all, key, source);
+            plan.reconcile_source(&all, key, source);
         }
     }
     Ok(plan)
@@ -81,14 +85,14 @@ pub(super) fn plan(reader: &mut Reader<'_>, findings: &[Finding], at: u64) -> Re
 /// after `acks_at`, since the results of that work may be in no other stream.
 pub(super) fn undelete(
     reader: &mut Reader<'_>,
-    findings: &mut [Finding],
+    findings: &mut [StreamFinding],
     acks_at: u64,
 ) -> Result<(), String> {
-    let key = |it: &Finding| (it.account.clone(), it.name.clone());
+    let key = |it: &StreamFinding| (it.account.clone(), it.name.clone());
     let restored = findings.iter().filter(|it| it.standing.is_restored());
     let mut taken: BTreeSet<_> = restored.map(key).collect();
     for one in findings {
-        let Standing::Deleted(time) = one.standing else {
+        let ArchiveStatus::Deleted(time) = one.standing else {
             continue;
         };
         if time <= acks_at {
@@ -106,18 +110,18 @@ pub(super) fn undelete(
             continue;
         }
         let title = title(one);
-        let deleted = shown_time(time);
+        let deleted = format_time(time);
         if taken.insert(key(one)) {
             show_line(format_args!(
                 "{title} was deleted at {deleted}, and comes back, because other streams may lack \
                  the results of its last messages"
             ));
-            one.standing = Standing::Whole(time - 1);
+            one.standing = ArchiveStatus::Whole(time - 1);
         } else if is_queue {
             reader.faults.insert(format!(
                 "{title} was deleted at {deleted} and created again, and other streams may lack \
                  the results of its last messages. `export --at {}` gives them",
-                shown_time(acks_at)
+                format_time(acks_at)
             ));
         }
     }
@@ -125,14 +129,14 @@ pub(super) fn undelete(
 }
 
 /// Returns the time up to which a stream has the results of the other streams' work.
-fn reached_by(one: &Finding) -> Option<u64> {
+fn reached_by(one: &StreamFinding) -> Option<u64> {
     match one.standing {
-        Standing::Broken(0) => one.reached.as_ref().map(|it| it.time),
-        Standing::Whole(time)
-        | Standing::New(time)
-        | Standing::Missing(time)
-        | Standing::Behind(time)
-        | Standing::Broken(time) => Some(time),
+        ArchiveStatus::Broken(0) => one.reached.as_ref().map(|it| it.time),
+        ArchiveStatus::Whole(time)
+        | ArchiveStatus::New(time)
+        | ArchiveStatus::Missing(time)
+        | ArchiveStatus::Behind(time)
+        | ArchiveStatus::Broken(time) => Some(time),
         // Without checkpoints, an idle stream is indistinguishable from one that is behind.
         _ => None,
     }
@@ -156,7 +160,12 @@ fn root_of<'a>(all: &'a Definitions, mut key: &'a (String, String)) -> &'a (Stri
 }
 
 impl Plan {
-    fn fit_source(&mut self, all: &Definitions, key: &(String, String), source: &StreamSource) {
+    fn reconcile_source(
+        &mut self,
+        all: &Definitions,
+        key: &(String, String),
+        source: &StreamSource,
+    ) {
         let stream = &all[key];
         let position = stream.sources.0.get(source.key().as_bytes());
         let (taken, identity) = position.cloned().unwrap_or((stream.last, Vec::new()));
@@ -201,7 +210,7 @@ impl Plan {
         show_line(format_args!(
             "Consumers have their acks as of {}, which all streams have reached. Consumers that \
              get messages again: {consumers}",
-            shown_time(self.acks_at)
+            format_time(self.acks_at)
         ));
     }
 
@@ -211,7 +220,11 @@ impl Plan {
 }
 
 /// Returns a stream's last point up to `at`, without the messages that were erased later.
-pub(super) fn point_of(reader: &mut Reader<'_>, one: &Finding, at: u64) -> Result<Point, String> {
+pub(super) fn point_of(
+    reader: &mut Reader<'_>,
+    one: &StreamFinding,
+    at: u64,
+) -> Result<Point, String> {
     let point = reader.point_to_restore(&one.manifests, at)?;
     point.ok_or_else(|| format!("the manifest of {} has gone meanwhile", title(one)))
 }
@@ -251,7 +264,7 @@ pub(super) fn title_of(point: &Point) -> String {
 /// Prints the point that a stream was restored to, and marks the stream as broken if messages were
 /// `lost`.
 pub(super) fn show_reached(
-    one: &mut Finding,
+    one: &mut StreamFinding,
     point: &Point,
     consumers: usize,
     (messages, lost): (u64, u64),
@@ -260,11 +273,11 @@ pub(super) fn show_reached(
     show_line(format_args!(
         "{}: as of {}, messages: {messages}, last sequence: {}, consumers: {consumers}{}",
         title(one),
-        shown_time(point.time),
+        format_time(point.time),
         point.next - 1,
         loss.unwrap_or_default()
     ));
     if lost > 0 {
-        one.standing = Standing::Broken(0);
+        one.standing = ArchiveStatus::Broken(0);
     }
 }

@@ -4,12 +4,12 @@
 //! samples earlier ones at growing intervals. Running it again with a time from the table zooms in.
 
 use super::export::is_named;
-use super::{Views, shown_time, spool, verdict};
+use super::{Views, format_time, spool, verdict};
 use crate::output::show_line;
 use trunkline_archive::format::names::{ManifestKind, ManifestName};
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{Finding, Standing, Survey};
+use trunkline_archive::survey::{ArchiveStatus, StreamFinding, Survey};
 
 /// The number of newest manifests whose deltas are read too.
 const DETAILED_MANIFESTS: usize = 3;
@@ -34,15 +34,15 @@ pub(super) fn show(views: &Views, at: u64, wanted: &str) -> Result<bool, String>
     for one in &findings {
         show_line(verdict::title(one));
         show_rows(&rows_of(&mut reader, one, at)?);
-        if let Standing::Deleted(time) = one.standing {
-            show_line(format_args!("{}  deleted", shown_time(time)));
+        if let ArchiveStatus::Deleted(time) = one.standing {
+            show_line(format_args!("{}  deleted", format_time(time)));
         }
     }
     show_line("To see all points just before an earlier time, add --at TIME");
     verdict::report(views, &survey, &findings, &reader.faults)
 }
 
-fn rows_of(reader: &mut Reader<'_>, one: &Finding, at: u64) -> Result<Vec<Row>, String> {
+fn rows_of(reader: &mut Reader<'_>, one: &StreamFinding, at: u64) -> Result<Vec<Row>, String> {
     let is_shown = |it: &&ManifestName| it.time <= at && it.kind != ManifestKind::End;
     let manifests: Vec<_> = one.manifests.iter().filter(is_shown).collect();
     let mut rows = Vec::new();
@@ -81,7 +81,7 @@ fn show_rows(rows: &[Row]) {
         let note = next.map(|it| format!("  {} fewer after this", row.messages - it.messages));
         show_line(format_args!(
             "{}  {:>10}  {:>10}{}",
-            shown_time(row.time),
+            format_time(row.time),
             row.messages,
             row.last_sequence,
             note.unwrap_or_default()

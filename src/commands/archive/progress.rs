@@ -5,9 +5,9 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_os::clock::Clock;
 
-const SHOWN_EVERY: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The clock is read once per this many bytes, instead of for every small item.
-const LOOK_BYTES: u64 = 64 << 10;
+const CLOCK_CHECK_BYTES: u64 = 64 << 10;
 
 pub(super) struct Progress {
     unit: &'static str,
@@ -34,8 +34,8 @@ impl Progress {
     pub(super) fn add(&mut self, bytes: usize) {
         self.count += 1;
         self.bytes += bytes as u64;
-        let looks = bytes == 0 || self.bytes % LOOK_BYTES < bytes as u64;
-        if looks && self.clock.now().since(self.shown_at) >= SHOWN_EVERY {
+        let looks = bytes == 0 || self.bytes % CLOCK_CHECK_BYTES < bytes as u64;
+        if looks && self.clock.now().since(self.shown_at) >= REPORT_INTERVAL {
             self.shown_at = self.clock.now();
             let total = self.total.map(|it| format!(" of {it}")).unwrap_or_default();
             let bytes = (self.bytes > 0).then(|| format!(", {} MB", self.bytes / 1_000_000));

@@ -12,7 +12,7 @@ use super::downloads::Downloads;
 use super::export::write_definitions;
 use super::plan::{self, Plan};
 use super::progress::Progress;
-use super::{Views, shown_time, spool, verdict};
+use super::{Views, format_time, spool, verdict};
 use crate::output::show_line;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use trunkline_archive::Error;
 use trunkline_archive::format::keys::random;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{Finding, Standing, Survey};
+use trunkline_archive::survey::{ArchiveStatus, StreamFinding, Survey};
 use trunkline_configuration::config::StoreKeys;
 use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::offline::copying::Failure;
@@ -106,7 +106,7 @@ fn write_store(
         plan.acks_at = at;
     }
     let deleted = findings.iter().filter_map(|it| match it.standing {
-        Standing::Deleted(time) => Some((it.number, time)),
+        ArchiveStatus::Deleted(time) => Some((it.number, time)),
         _ => None,
     });
     let deleted = deleted.collect();
@@ -145,7 +145,7 @@ fn write_store(
 }
 
 impl Restorer<'_> {
-    fn write_stream(&mut self, one: &mut Finding) -> Result<(), String> {
+    fn write_stream(&mut self, one: &mut StreamFinding) -> Result<(), String> {
         let text = |(Failure::Stream(why) | Failure::Target(why))| why;
         let reader = &mut self.reader;
         let plan = &self.plan;
@@ -221,7 +221,7 @@ impl Restorer<'_> {
                  the results of that work. --latest-acks leaves them deleted",
                 verdict::title(one),
                 keys.restored(),
-                shown_time(plan.acks_at)
+                format_time(plan.acks_at)
             ));
         }
         if let Some(earlier) = &earlier {
@@ -237,7 +237,7 @@ impl Restorer<'_> {
         }
         // A job that was added and removed between two points is in neither, and its result may be
         // lost.
-        if let (Standing::Whole(until), true) = (one.standing, has_jobs_back)
+        if let (ArchiveStatus::Whole(until), true) = (one.standing, has_jobs_back)
             && last_then + later + 1 < point.next
         {
             let survey = match &mut self.survey_of_acks {
@@ -251,7 +251,7 @@ impl Restorer<'_> {
             let created = u64::try_from(stream.created.nanos()).unwrap_or(0);
             let sure =
                 then.map_or_else(|| created.max(plan.began), |it| survey.confirmed_until(it));
-            one.standing = Standing::Whole(until.min(sure));
+            one.standing = ArchiveStatus::Whole(until.min(sure));
         }
         if let Some(positions) = plan.lowered.get(&key) {
             rewind_sources(&mut point.states, positions);

@@ -3,24 +3,24 @@
 //!
 //! Invariant: a command exits with 0 only if this module has printed that time.
 
-use super::{Views, list, quoted, shown_time};
+use super::{Views, format_time, list, quoted};
 use crate::output::show_line;
 use std::collections::BTreeSet;
 use trunkline_archive::claims;
 use trunkline_archive::losses::ArchivedLoss;
-use trunkline_archive::survey::{Finding, Standing, Survey, whole_until};
+use trunkline_archive::survey::{ArchiveStatus, StreamFinding, Survey, whole_until};
 
 /// Prints the streams that a restore intentionally omits.
-pub(super) fn show_left_out(findings: &[Finding]) {
+pub(super) fn show_left_out(findings: &[StreamFinding]) {
     for one in findings.iter().filter(|it| !it.name.is_empty()) {
         let why = match one.standing {
-            Standing::Deleted(time) => format!("it was deleted at {}", shown_time(time)),
-            Standing::Excluded => "its metadata keeps it out of the archive".to_owned(),
-            Standing::New(time) => format!(
+            ArchiveStatus::Deleted(time) => format!("it was deleted at {}", format_time(time)),
+            ArchiveStatus::Excluded => "its metadata keeps it out of the archive".to_owned(),
+            ArchiveStatus::New(time) => format!(
                 "it was created at {}, and has no point yet",
-                shown_time(time)
+                format_time(time)
             ),
-            Standing::Superseded => format!(
+            ArchiveStatus::Superseded => format!(
                 "the deployment does not have it any more, and it is empty or has a successor. Its id is {:016x}",
                 one.number
             ),
@@ -35,7 +35,7 @@ pub(super) fn show_left_out(findings: &[Finding]) {
 pub(super) fn report(
     views: &Views,
     survey: &Survey,
-    findings: &[Finding],
+    findings: &[StreamFinding],
     faults: &BTreeSet<String>,
 ) -> Result<bool, String> {
     faults
@@ -57,14 +57,14 @@ pub(super) fn report(
         list::show_fork(all.iter().filter(|it| forked.contains(&it.store)));
     }
     let until = whole_until(findings).filter(|_| faults.is_empty() && !is_open);
-    let is_unknown = |it: &Finding| matches!(it.standing, Standing::Unknown(_));
+    let is_unknown = |it: &StreamFinding| matches!(it.standing, ArchiveStatus::Unknown(_));
     let newest = survey.newest().filter(|_| !findings.iter().any(is_unknown));
     match (newest, until) {
         (Some(newest), Some(until)) => {
             let until = if until == u64::MAX { newest } else { until };
             show_line(format_args!(
                 "Every stream is whole up to {}",
-                shown_time(until)
+                format_time(until)
             ));
             return Ok(true);
         }
@@ -77,15 +77,15 @@ pub(super) fn report(
             "NOT WHOLE. Streams with a gap: {}, faults: {}, losses: {losses}. The last checkpoint is of {}",
             gaps.len(),
             faults.len() + usize::from(is_open),
-            shown_time(newest)
+            format_time(newest)
         )),
     }
     Ok(false)
 }
 
-fn show_loss(views: &Views, one: &Finding, loss: &ArchivedLoss) {
+fn show_loss(views: &Views, one: &StreamFinding, loss: &ArchivedLoss) {
     let options = &views.options;
-    let time = shown_time(loss.before);
+    let time = format_time(loss.before);
     let what = if loss.id == one.number {
         "vanished, and was created again without"
     } else {
@@ -113,26 +113,26 @@ fn show_loss(views: &Views, one: &Finding, loss: &ArchivedLoss) {
     ));
 }
 
-fn gap_of(one: &Finding) -> Option<String> {
+fn gap_of(one: &StreamFinding) -> Option<String> {
     let text = match one.standing {
-        Standing::Behind(time) => format!(
+        ArchiveStatus::Behind(time) => format!(
             "is whole only up to {}: no server has confirmed it since",
-            shown_time(time)
+            format_time(time)
         ),
-        Standing::Broken(0) => "lacks messages, because objects with them are lost".to_owned(),
-        Standing::Broken(time) => format!(
+        ArchiveStatus::Broken(0) => "lacks messages, because objects with them are lost".to_owned(),
+        ArchiveStatus::Broken(time) => format!(
             "is whole only up to {}: objects with later changes are lost",
-            shown_time(time)
+            format_time(time)
         ),
-        Standing::Missing(0) => "is missing: it has no point that can be read".to_owned(),
-        Standing::Missing(time) => format!(
+        ArchiveStatus::Missing(0) => "is missing: it has no point that can be read".to_owned(),
+        ArchiveStatus::Missing(time) => format!(
             "is missing: it should be there since {}, and has no point that can be read",
-            shown_time(time)
+            format_time(time)
         ),
-        Standing::Gone(time) => format!(
+        ArchiveStatus::Gone(time) => format!(
             "is whole only up to {}, and is gone from the deployment without a deletion. If that \
              is meant, run `archive resolve --forget {:016x}`",
-            shown_time(time),
+            format_time(time),
             one.number
         ),
         _ => return None,
@@ -140,6 +140,6 @@ fn gap_of(one: &Finding) -> Option<String> {
     Some(format!("GAP: {} {text}", title(one)))
 }
 
-pub(super) fn title(one: &Finding) -> String {
+pub(super) fn title(one: &StreamFinding) -> String {
     format!("Stream {:?} of account {:?}", one.name, one.account)
 }

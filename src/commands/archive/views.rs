@@ -5,7 +5,7 @@
 
 use super::arguments::{Arguments, Command};
 use super::export::is_named;
-use super::{quoted, shown_time, spool};
+use super::{format_time, quoted, spool};
 use crate::output::show_line;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -118,7 +118,7 @@ impl<'a> Source<'a> {
             options += &format!(" --discard {writer:016x}");
         }
         if let Some(time) = self.arguments.bucket_at {
-            options += &format!(" --bucket-at {}", shown_time(time));
+            options += &format!(" --bucket-at {}", format_time(time));
         }
         let horizon = jiff::Timestamp::now().saturating_sub(self.options.history);
         let horizon = horizon.map_or(0, |it| u64::try_from(it.as_nanosecond()).unwrap_or(0));

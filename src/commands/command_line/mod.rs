@@ -57,7 +57,7 @@ pub fn run(identity: &Identity, name: &str, words: &[String]) -> u8 {
         show_error(format_args!("{}", suggestion::refusal(identity, name)));
         return CommandLineError::EXIT_CODE;
     };
-    if asks_for_help(description, words) {
+    if requests_help(description, words) {
         show(description.help(&identity.program, words));
         return 0;
     }
@@ -76,7 +76,7 @@ fn descriptions() -> impl Iterator<Item = &'static Description> {
 
 /// Whether `words` request help. The bare word `help` counts only in the position of a subcommand.
 /// Elsewhere it may name a file or a host.
-fn asks_for_help(description: &Description, words: &[String]) -> bool {
+fn requests_help(description: &Description, words: &[String]) -> bool {
     let is_flag = |word: &String| matches!(word.as_str(), "-h" | "--h" | "-help" | "--help");
     let has_commands = !description.commands.is_empty();
     words.iter().any(is_flag) || (has_commands && words.first().is_some_and(|it| it == "help"))

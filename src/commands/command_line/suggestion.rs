@@ -13,7 +13,7 @@ use trunkline_configuration::config::{Identity, SignalCommand};
 /// Returns the error line for the unrecognized command `word`.
 pub(super) fn refusal(identity: &Identity, word: &str) -> String {
     let program = &identity.program;
-    let advice = match meant(word) {
+    let advice = match guess_arguments(word) {
         Some(words) => format!("; did you mean `{program} {words}`?"),
         None if identity.is_nats_server() => String::new(),
         None => format!("; `{program} --help` lists the commands"),
@@ -35,9 +35,9 @@ pub(super) fn similar_command(word: &str) -> Option<String> {
 }
 
 /// Guesses the arguments that the user meant by `word`.
-fn meant(word: &str) -> Option<String> {
+fn guess_arguments(word: &str) -> Option<String> {
     let path = Path::new(word);
-    let with_file = |words: &str| Some(format!("{words} {}", for_a_shell(word)));
+    let with_file = |words: &str| Some(format!("{words} {}", shell_quote(word)));
     match path.extension().and_then(|it| it.to_str()) {
         Some("conf" | "cfg" | "config") => with_file("-c"),
         Some("creds" | "jwt") => with_file("jwt"),
@@ -60,7 +60,7 @@ fn signal(word: &str) -> Option<String> {
     Some(format!("--signal {}", signal.name()))
 }
 
-fn for_a_shell(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     let is_plain = |it: char| it.is_alphanumeric() || "./_-".contains(it);
     if word.chars().all(is_plain) {
         word.to_owned()

@@ -53,7 +53,7 @@ pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
     };
     let findings = &mut diagnosis.findings;
     let warnings = &mut diagnosis.warnings;
-    findings.extend([place, mount.promise(&path)]);
+    findings.extend([place, mount.durability(&path)]);
     match Scratch::new(directory).and_then(|scratch| Ok((scratch.flush()?, scratch.write()?))) {
         Ok((mut flushes, bandwidth)) => {
             flushes.sort_cold();
@@ -224,7 +224,7 @@ impl Mount {
     }
 
     /// Describes what an fsync guarantees on this file system.
-    fn promise(&self, path: &Path) -> Finding {
+    fn durability(&self, path: &Path) -> Finding {
         let has_barriers = !self
             .options
             .split(',')
@@ -326,7 +326,7 @@ mod tests {
         let is_safe = |path: &str| {
             let path = Path::new(path);
             let mount = Mount::of(MOUNTS, path).expect("a mount");
-            mount.promise(path).remedy.is_none()
+            mount.durability(path).remedy.is_none()
         };
         assert!(is_safe("/var") && is_safe("/layers"));
         assert!(!is_safe("/shared") && !is_safe("/built"));

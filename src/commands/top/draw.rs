@@ -66,7 +66,7 @@ fn server_lines(state: &State, input: &Input, screen: Rect) -> Vec<Line<'static>
         let history = state.history.lines(width, &state.options);
         lines.extend(history.into_iter().map(Line::from));
     }
-    let troubles = summary::further_troubles(state);
+    let troubles = summary::unassigned_alerts(state);
     lines.push(Line::styled(troubles, Style::new().fg(Color::Yellow)));
     lines.push(summary::list(state).into());
     let (titles, rows) = Table::of(state).aligned(Some(width));

@@ -1,8 +1,8 @@
 //! A thread that periodically polls a server's monitoring endpoints.
 //!
 //! - After an error, it retries at the next refresh.
-//! - Responses are limited in time and size ([`ANSWER_MAX`], [`PAGE_MAX`]), because some other
-//!   program may be listening at the address.
+//! - Responses are limited in time and size ([`RESPONSE_TIMEOUT`], [`PAGE_MAX`]), because some
+//!   other program may be listening at the address.
 
 use super::edges::Edges;
 use super::request::Source;
@@ -19,7 +19,7 @@ use trunkline_configuration::model::ResolverTls;
 use trunkline_net::https;
 
 /// Timeout for one request.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one response: enough for 100,000 connections of 1 KiB each.
 const PAGE_MAX: u64 = 128 << 20;
 
@@ -108,7 +108,7 @@ impl Reader {
     )]
     fn new(source: &Source) -> Result<Reader, String> {
         let config = ureq::Agent::config_builder()
-            .timeout_global(Some(ANSWER_MAX))
+            .timeout_global(Some(RESPONSE_TIMEOUT))
             // Monitoring ports are on the local network, so ignore any proxy from the environment.
             .proxy(None)
             // The body of an error response is more informative than its status.

@@ -126,12 +126,12 @@ impl Input {
             KeyCode::End => self.scroll = rows,
             _ => {}
         }
-        self.keep_within(page, rows);
+        self.clamp_scroll(page, rows);
         Outcome::Nothing
     }
 
     /// Clamps the scroll position, so that no empty lines show below the last row.
-    pub(super) fn keep_within(&mut self, page: usize, rows: usize) {
+    pub(super) fn clamp_scroll(&mut self, page: usize, rows: usize) {
         self.scroll = self.scroll.min(rows.saturating_sub(page));
     }
 
@@ -284,9 +284,9 @@ mod tests {
             assert_eq!(keyboard.input.scroll, line, "{code:?}");
         }
         keyboard.input.scroll = 15;
-        keyboard.input.keep_within(10, 12);
+        keyboard.input.clamp_scroll(10, 12);
         assert_eq!(keyboard.input.scroll, 2);
-        keyboard.input.keep_within(10, 3);
+        keyboard.input.clamp_scroll(10, 3);
         assert_eq!(keyboard.input.scroll, 0);
     }
 

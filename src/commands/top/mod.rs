@@ -40,7 +40,7 @@ mod troubles;
 use super::output::{show, show_error};
 use fetch::Fetcher;
 use names::Names;
-use request::{Output, Refusal, Request};
+use request::{Output, ParseError, Request};
 use state::State;
 use std::io::{self, IsTerminal, Write};
 
@@ -50,11 +50,11 @@ pub(crate) use request::DESCRIPTION;
 pub fn run(words: &[String]) -> u8 {
     let outcome = match request::parse(words) {
         Ok(request) => start(&request).map_err(|why| format!("trunkline top: {why}")),
-        Err(Refusal::Help(text)) => {
+        Err(ParseError::Help(text)) => {
             show(text);
             Ok(())
         }
-        Err(Refusal::Mistake(text)) => Err(text),
+        Err(ParseError::Mistake(text)) => Err(text),
     };
     match outcome {
         Ok(()) => 0,

@@ -16,7 +16,7 @@ use std::time::Duration;
 const WORKERS: usize = 8;
 const NAMES_MAX: usize = 100_000;
 /// How long a snapshot waits for each further name.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 type LookUp = fn(&IpAddr) -> Option<String>;
 type Answer = (IpAddr, Option<String>);
@@ -70,7 +70,7 @@ impl Names {
         self.look_up(state);
         let mut names = Vec::new();
         while self.pending > 0 {
-            let Ok(answer) = self.answers.recv_timeout(ANSWER_WITHIN) else {
+            let Ok(answer) = self.answers.recv_timeout(LOOKUP_TIMEOUT) else {
                 break;
             };
             names.extend(self.name(answer));

@@ -44,14 +44,14 @@ pub(super) struct Output {
 
 /// The reason that parsing produced no `Request`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum ParseError {
     /// The user asked for help or for the version.
     Help(String),
     Mistake(String),
 }
 
-pub(super) fn parse(words: &[String]) -> Result<Request, Refusal> {
-    let words = words.iter().map(|word| with_claps_dashes(word));
+pub(super) fn parse(words: &[String]) -> Result<Request, ParseError> {
+    let words = words.iter().map(|word| normalize_dashes(word));
     let matches = DESCRIPTION
         .to_clap("trunkline")
         .try_get_matches_from(words)
@@ -61,9 +61,9 @@ pub(super) fn parse(words: &[String]) -> Result<Request, Refusal> {
                 error.kind(),
                 ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
             ) {
-                Refusal::Help(text)
+                ParseError::Help(text)
             } else {
-                Refusal::Mistake(text.trim_end().to_owned())
+                ParseError::Mistake(text.trim_end().to_owned())
             }
         })?;
     let source = Source {
@@ -207,7 +207,7 @@ fn arguments() -> Vec<Arg> {
 
 /// Normalizes a flag's dashes. clap requires one dash before a letter and two before a word, while
 /// Go accepts either for both.
-fn with_claps_dashes(word: &str) -> String {
+fn normalize_dashes(word: &str) -> String {
     let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
         return word.to_owned();
     };
@@ -235,7 +235,7 @@ fn seconds(text: &str) -> Result<f64, String> {
 const SECONDS: std::ops::RangeInclusive<f64> = 0.1..=3600.0;
 
 /// Returns the base URL: either the URL argument, or one built from `-s`, `-m` and `-ms`.
-fn base(matches: &ArgMatches) -> Result<String, Refusal> {
+fn base(matches: &ArgMatches) -> Result<String, ParseError> {
     if let Some(url) = matches.get_one::<String>("url") {
         return base_of_url(url);
     }
@@ -257,8 +257,8 @@ fn base(matches: &ArgMatches) -> Result<String, Refusal> {
     base_of_url(&url)
 }
 
-fn base_of_url(url: &str) -> Result<String, Refusal> {
-    let mistake = |what: &str| Refusal::Mistake(format!("error: invalid URL '{url}': {what}"));
+fn base_of_url(url: &str) -> Result<String, ParseError> {
+    let mistake = |what: &str| ParseError::Mistake(format!("error: invalid URL '{url}': {what}"));
     let whole = if url.contains("://") {
         url.to_owned()
     } else {
@@ -272,7 +272,7 @@ fn base_of_url(url: &str) -> Result<String, Refusal> {
     let authority = uri.authority().ok_or_else(|| mistake("it has no host"))?;
     if authority.as_str().contains('@') {
         // `top` shows the URL on the screen, and monitoring ports have no passwords.
-        return Err(Refusal::Mistake(
+        return Err(ParseError::Mistake(
             "error: invalid URL: it must not have a user or a password".to_owned(),
         ));
     }
@@ -309,8 +309,8 @@ mod tests {
     fn parsed(line: &str) -> Result<Request, String> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         parse(&words).map_err(|refusal| match refusal {
-            Refusal::Help(text) => format!("help: {text}"),
-            Refusal::Mistake(text) => text,
+            ParseError::Help(text) => format!("help: {text}"),
+            ParseError::Mistake(text) => text,
         })
     }
 

@@ -89,7 +89,7 @@ impl View {
             }
             if is_stale {
                 let page = draw::page(terminal.size()?.height);
-                self.input.keep_within(page, self.state.line_count());
+                self.input.clamp_scroll(page, self.state.line_count());
                 terminal.draw(|frame| draw::draw(frame, &self.state, &self.input))?;
                 is_stale = false;
             }

@@ -26,7 +26,7 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
                 push("");
             }
             summary::server(state).iter().for_each(|line| push(line));
-            push(&summary::further_troubles(state));
+            push(&summary::unassigned_alerts(state));
             push(&summary::list(state));
             push(&titles);
             lines.iter().for_each(|line| push(line));

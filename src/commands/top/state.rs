@@ -7,7 +7,7 @@ use super::edges::{EdgeRow, Edges};
 use super::figure::as_float;
 use super::history::History;
 use super::sample::{Connection, Sample, Server, Traffic};
-use super::streams::{Moved, StreamRow, Streams};
+use super::streams::{MessageCounts, StreamRow, Streams};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -155,7 +155,7 @@ struct Counts {
     server_id: String,
     server: Traffic,
     connections: HashMap<u64, Traffic>,
-    streams: Moved,
+    streams: MessageCounts,
 }
 
 #[derive(Debug)]

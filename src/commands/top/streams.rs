@@ -107,7 +107,7 @@ struct Delivered {
 type Key = [String; 3];
 
 /// The cumulative message count of each stream and consumer.
-pub(super) type Moved = HashMap<Key, u64>;
+pub(super) type MessageCounts = HashMap<Key, u64>;
 
 /// A row of the table: a stream, or one of its consumers.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -216,7 +216,7 @@ impl StreamRow {
 
     /// Computes the rate from the counts of `seconds` ago. A lower count means that the stream or
     /// consumer was recreated.
-    pub(super) fn set_rate(&mut self, before: &Moved, seconds: f64) {
+    pub(super) fn set_rate(&mut self, before: &MessageCounts, seconds: f64) {
         let before = before.get(&self.key);
         let moved = before.and_then(|before| self.moved.checked_sub(*before));
         self.rate = moved
@@ -297,7 +297,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_line_for_each_stream_and_consumer() {
-        let before: Moved = page(10)
+        let before: MessageCounts = page(10)
             .take_rows("a")
             .iter()
             .map(StreamRow::moved)
@@ -369,7 +369,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_stream_that_was_created_again_has_no_rate() {
-        let before: Moved = page(30)
+        let before: MessageCounts = page(30)
             .take_rows("a")
             .iter()
             .map(StreamRow::moved)
@@ -377,7 +377,7 @@ pub(super) mod tests {
         let mut rows = page(10).take_rows("a");
         rows[1].set_rate(&before, 2.0);
         assert_eq!(rows[1].rate, None);
-        rows[1].set_rate(&Moved::new(), 2.0);
+        rows[1].set_rate(&MessageCounts::new(), 2.0);
         assert_eq!(rows[1].rate, None);
     }
 

@@ -59,7 +59,7 @@ pub(super) fn server(state: &State) -> Vec<String> {
 
 /// Formats the line between the summary and the table, which lists the alerts that belong to no
 /// row.
-pub(super) fn further_troubles(state: &State) -> String {
+pub(super) fn unassigned_alerts(state: &State) -> String {
     troubles::line(&state.stream_totals().troubles)
 }
 

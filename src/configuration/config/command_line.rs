@@ -25,7 +25,7 @@ use super::io::Io;
 use super::language::Surroundings;
 use super::pin::Pin;
 use super::table::{
-    Draft, OptionKind, Options, Request, STREAMING, ValueError, find_flag, parse_switch, rows,
+    Draft, OptionKind, Options, Request, STREAMING, ValueError, find_flag, parse_go_bool, rows,
 };
 use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;
@@ -150,7 +150,7 @@ fn action(
         .first()
         .is_some_and(|word| word.to_lowercase() == "doctor")
     {
-        read_behind_doctor(&words[1..], &mut flags)?
+        parse_doctor_arguments(&words[1..], &mut flags)?
     } else {
         None
     };
@@ -229,7 +229,7 @@ fn action(
 
 /// Parses the arguments after `doctor`, appending any server flags to `of_server`. Returns the
 /// directory whose disk should be benchmarked.
-fn read_behind_doctor(
+fn parse_doctor_arguments(
     words: &[String],
     of_server: &mut Vec<Flag>,
 ) -> Result<Option<String>, String> {
@@ -272,7 +272,7 @@ struct Requests {
 impl Requests {
     fn note(&mut self, request: Request, flag: &Flag) -> Result<(), String> {
         let switch =
-            || parse_switch(&flag.value).ok_or_else(|| bad_value(flag, &ValueError::NotABoolean));
+            || parse_go_bool(&flag.value).ok_or_else(|| bad_value(flag, &ValueError::NotABoolean));
         match request {
             Request::Help => self.help = switch()?,
             Request::TlsHelp => self.tls_help = switch()?,

@@ -26,7 +26,7 @@ impl Draft {
     ///
     /// # Errors
     /// If options conflict.
-    pub(super) fn finish(self) -> Result<Options, Contradiction> {
+    pub(super) fn finish(self) -> Result<Options, OptionConflict> {
         let Draft {
             mut options,
             user,
@@ -53,7 +53,7 @@ impl Draft {
             (None, None) => {}
         }
         let contradiction = |text: &str| {
-            Err(Contradiction {
+            Err(OptionConflict {
                 keys: CREDENTIALS,
                 text: text.to_owned(),
             })
@@ -70,7 +70,7 @@ impl Draft {
         };
         options.auth = match single {
             _ if trust.is_some() && !options.oidc.is_empty() => {
-                return Err(Contradiction {
+                return Err(OptionConflict {
                     keys: &["authorization.oidc"],
                     text: "operators do not allow oidc: accounts sign their own users".to_owned(),
                 });
@@ -96,7 +96,7 @@ impl Draft {
         if store_dir.is_some() {
             jetstream.store_dir = store_dir;
         }
-        let of_streaming = |text| Contradiction {
+        let of_streaming = |text| OptionConflict {
             keys: &["streaming"],
             text,
         };
@@ -114,8 +114,8 @@ impl Draft {
         name_cluster(&options, &mut cluster, cluster_port)?;
         options.cluster_name_without_port = cluster.name.clone().filter(|_| cluster_port.is_none());
         options.cluster = finish_cluster(cluster, cluster_port)?;
-        settle_sync_interval(&mut options);
-        give_jetstream_to_global_account(&mut options);
+        override_sync_interval(&mut options);
+        enable_global_account_jetstream(&mut options);
         if streaming.is_on {
             let finished = streaming.finish(&mut options).map_err(of_streaming)?;
             options.streaming = Some(Arc::new(finished));
@@ -135,7 +135,7 @@ fn name_cluster(
     options: &Options,
     cluster: &mut Cluster,
     port: Option<u16>,
-) -> Result<(), Contradiction> {
+) -> Result<(), OptionConflict> {
     let of_gateway = options.gateway.as_ref().map(|gateway| gateway.name.clone());
     let dials = |leaf: &Leafnodes| !leaf.remotes.is_empty() && port.is_none();
     let is_lone_leaf = options.leafnodes.as_ref().is_some_and(dials);
@@ -152,14 +152,14 @@ fn name_cluster(
     } else {
         return Ok(());
     };
-    Err(Contradiction {
+    Err(OptionConflict {
         keys: &["cluster", "gateway", "server_name"],
         text: text.to_owned(),
     })
 }
 
 /// Validates the cluster options. Returns `None` if there is no route port.
-fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>, Contradiction> {
+fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>, OptionConflict> {
     let has_blank = |name: &String| name.contains(char::is_whitespace);
     let text = if cluster.name.as_ref().is_some_and(has_blank) {
         "cluster name cannot contain spaces"
@@ -170,7 +170,7 @@ fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>
     } else {
         return Ok(port.map(|port| Cluster { port, ..cluster }));
     };
-    Err(Contradiction {
+    Err(OptionConflict {
         keys: &["cluster"],
         text: text.to_owned(),
     })
@@ -179,7 +179,7 @@ fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>
 /// Forces `sync_interval` to `always` where it does not apply. In a cluster, a replica that loses a
 /// write could make its group lose an acknowledged message. On a single server, `durability`
 /// supersedes the interval.
-fn settle_sync_interval(options: &mut Options) {
+fn override_sync_interval(options: &mut Options) {
     if let Some(jetstream) = &mut options.jetstream
         && (options.cluster.is_some() || jetstream.durability.is_some())
     {
@@ -190,7 +190,7 @@ fn settle_sync_interval(options: &mut Options) {
 
 /// An error for conflicting options, or for an option with an impossible value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Contradiction {
+pub(super) struct OptionConflict {
     /// The canonical key of each option involved.
     pub keys: &'static [&'static str],
     pub text: String,
@@ -201,7 +201,7 @@ impl TlsFlags {
     ///
     /// # Errors
     /// If the certificate or key flag is missing. The message matches nats-server's.
-    fn apply(self, of_file: Option<Tls>) -> Result<Option<Tls>, Contradiction> {
+    fn apply(self, of_file: Option<Tls>) -> Result<Option<Tls>, OptionConflict> {
         if self.on == Some(false) {
             return Ok(None);
         }
@@ -209,7 +209,7 @@ impl TlsFlags {
             return Ok(of_file);
         }
         let named = |file: Option<PathBuf>| file.filter(|file| !file.as_os_str().is_empty());
-        let missing = |what: &str| Contradiction {
+        let missing = |what: &str| OptionConflict {
             keys: &["tls"],
             text: format!("TLS Server {what} must be present and valid"),
         };
@@ -229,7 +229,7 @@ impl TlsFlags {
 }
 
 /// Enables JetStream for `$G` if the only other account is the system account.
-fn give_jetstream_to_global_account(options: &mut Options) {
+fn enable_global_account_jetstream(options: &mut Options) {
     let system = options.system_account;
     let mut configured = options.accounts.iter().enumerate().skip(PREDEFINED);
     let has_others =
@@ -249,7 +249,7 @@ fn map_domain(options: &mut Options) {
     };
     for (index, account) in options.accounts.iter_mut().enumerate() {
         match account.jetstream {
-            Some(_) => account.mappings.extend(jetstream.mappings_of_domain()),
+            Some(_) => account.mappings.extend(jetstream.domain_mappings()),
             None if index == options.system_account.index() => {
                 jetstream.map_domain_for_operators(account)
             }
@@ -296,12 +296,12 @@ const PREDEFINED: usize = 2;
 ///
 /// # Errors
 /// If `unix_socket` is also set.
-fn listen_on_unix_socket(options: &mut Options) -> Result<(), Contradiction> {
+fn listen_on_unix_socket(options: &mut Options) -> Result<(), OptionConflict> {
     let Some(path) = options.host.strip_prefix(UNIX_PREFIX) else {
         return Ok(());
     };
     if options.unix_socket.is_some() {
-        return Err(Contradiction {
+        return Err(OptionConflict {
             keys: &["listen", "host", "unix_socket"],
             text: "there can be one Unix socket only, as address or as unix_socket".to_owned(),
         });
@@ -344,10 +344,10 @@ const CREDENTIALS: &[&str] = &[
 ];
 
 /// Validates the finished options. Error messages match nats-server's.
-fn check(options: &Options) -> Result<(), Contradiction> {
+fn check(options: &Options) -> Result<(), OptionConflict> {
     check_names(options, &options.rate_limits.shared, &["rate_limits"])?;
     check_names(options, &options.slow_consumers, &["slow_consumers"])?;
-    let contradiction = |keys, text| Err(Contradiction { keys, text });
+    let contradiction = |keys, text| Err(OptionConflict { keys, text });
     if options.lame_duck_grace_period >= options.lame_duck_duration {
         let grace = options.lame_duck_grace_period;
         let whole = options.lame_duck_duration;
@@ -393,14 +393,14 @@ fn check(options: &Options) -> Result<(), Contradiction> {
     check_replication(options)?;
     check_mqtt(options)?;
     check_callout(options)?;
-    check_certificates_count(options)?;
+    check_http_gateway_certificates(options)?;
     check_console(options)?;
     check_default_user(options, options.no_auth_user.as_deref(), &["no_auth_user"])?;
     check_default_user(options, of_websocket.map(String::as_str), &["websocket"])
 }
 
 /// Validates the MQTT options. Error messages match nats-server's.
-fn check_mqtt(options: &Options) -> Result<(), Contradiction> {
+fn check_mqtt(options: &Options) -> Result<(), OptionConflict> {
     let Some(mqtt) = &options.mqtt else {
         return Ok(());
     };
@@ -417,11 +417,11 @@ fn check_mqtt(options: &Options) -> Result<(), Contradiction> {
     };
     let keys = &["mqtt"];
     let text = text.to_owned();
-    Err(Contradiction { keys, text })
+    Err(OptionConflict { keys, text })
 }
 
 /// Checks the prerequisites of clustered JetStream. The first three messages match nats-server's.
-fn check_replication(options: &Options) -> Result<(), Contradiction> {
+fn check_replication(options: &Options) -> Result<(), OptionConflict> {
     // Gateways join all servers into one JetStream cluster, so a server without routes cannot run
     // its own.
     let of_gateway = options.gateway.as_ref().map(|gateway| Cluster {
@@ -460,12 +460,12 @@ fn check_replication(options: &Options) -> Result<(), Contradiction> {
         Some(_) => format!("streaming keeps its channels in JetStream, and {text}"),
         None => text.to_owned(),
     };
-    Err(Contradiction { keys, text })
+    Err(OptionConflict { keys, text })
 }
 
 /// If clients authenticate by certificate alone, requires the HTTP gateway to verify certificates
 /// too. Otherwise it would admit every client, or every client that knows a user name.
-fn check_certificates_count(options: &Options) -> Result<(), Contradiction> {
+fn check_http_gateway_certificates(options: &Options) -> Result<(), OptionConflict> {
     let (Some(gateway), Some(tls)) = (&options.http_gateway, &options.tls) else {
         return Ok(());
     };
@@ -481,7 +481,7 @@ fn check_certificates_count(options: &Options) -> Result<(), Contradiction> {
     let text = format!(
         "clients log in by their certificates alone: http_gateway needs tls {{ {missing}: true }} too"
     );
-    Err(Contradiction {
+    Err(OptionConflict {
         keys: &["http_gateway"],
         text,
     })
@@ -490,7 +490,7 @@ fn check_certificates_count(options: &Options) -> Result<(), Contradiction> {
 /// If clients authenticate by certificate alone, requires the console to verify certificates too,
 /// because its login would otherwise need no credentials. Certificate-mapped users need no check
 /// here: they cannot log in on any listener without their certificate.
-fn check_console(options: &Options) -> Result<(), Contradiction> {
+fn check_console(options: &Options) -> Result<(), OptionConflict> {
     let verifies = |tls: &Option<Tls>| tls.as_ref().is_some_and(|tls| tls.verify);
     let needs_no_credentials = options.auth == Auth::None || options.no_auth_user.is_some();
     match &options.console {
@@ -498,7 +498,7 @@ fn check_console(options: &Options) -> Result<(), Contradiction> {
             if needs_no_credentials && verifies(&options.tls) && !verifies(&console.tls) =>
         {
             let text = "clients log in by their certificates alone: console needs tls { verify: true } too";
-            Err(Contradiction {
+            Err(OptionConflict {
                 keys: &["console"],
                 text: text.to_owned(),
             })
@@ -513,7 +513,7 @@ fn check_names<T>(
     options: &Options,
     named: &ByName<T>,
     keys: &'static [&'static str],
-) -> Result<(), Contradiction> {
+) -> Result<(), OptionConflict> {
     let is_user = |name: &String| match &options.auth {
         _ if options.auth_callout.is_some() || !options.oidc.is_empty() => true,
         Auth::Operators(_) => true,
@@ -539,11 +539,11 @@ fn check_names<T>(
         (None, None) => return Ok(()),
     };
     let text = format!("{}: {text}", keys[0]);
-    Err(Contradiction { keys, text })
+    Err(OptionConflict { keys, text })
 }
 
 /// Checks that the callout service itself can log in. Otherwise no client could ever connect.
-fn check_callout(options: &Options) -> Result<(), Contradiction> {
+fn check_callout(options: &Options) -> Result<(), OptionConflict> {
     let Some(callout) = &options.auth_callout else {
         return Ok(());
     };
@@ -556,7 +556,7 @@ fn check_callout(options: &Options) -> Result<(), Contradiction> {
         }
         _ => "auth_callout: none of the auth_users is a user of this configuration",
     };
-    Err(Contradiction {
+    Err(OptionConflict {
         keys: &["authorization.auth_callout"],
         text: text.to_owned(),
     })
@@ -567,7 +567,7 @@ fn check_default_user(
     options: &Options,
     name: Option<&str>,
     keys: &'static [&'static str],
-) -> Result<(), Contradiction> {
+) -> Result<(), OptionConflict> {
     let Some(name) = name else {
         return Ok(());
     };
@@ -588,7 +588,7 @@ fn check_default_user(
         _ => "present, but users/nkeys are not defined",
     };
     let text = format!("no_auth_user: {} {text}", go_quote(name));
-    Err(Contradiction { keys, text })
+    Err(OptionConflict { keys, text })
 }
 
 /// Maximum length of a Unix socket path that the kernel accepts.

@@ -33,7 +33,7 @@ pub struct Jetstream {
     /// `memory_limit`.
     pub max_asset_memory: Option<u64>,
     /// The defaults for the limits above, as detected at startup.
-    pub found: FoundStores,
+    pub found: DetectedStoreLimits,
     pub keys: StoreKeys,
     pub archive: Option<Archive>,
     /// Whether the configuration sets an empty `key`, which does not encrypt anything.
@@ -95,21 +95,21 @@ pub struct BatchLimits {
 /// Default storage limits in bytes, derived from the machine's resources. They are unlimited until
 /// the server has detected those.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FoundStores {
+pub struct DetectedStoreLimits {
     pub memory: u64,
     /// The total that account limits may reserve for memory streams.
-    pub promisable_memory: u64,
+    pub reservable_memory: u64,
     pub files: u64,
     pub cache: u64,
     pub index: u64,
     pub assets: u64,
 }
 
-impl Default for FoundStores {
-    fn default() -> FoundStores {
-        FoundStores {
+impl Default for DetectedStoreLimits {
+    fn default() -> DetectedStoreLimits {
+        DetectedStoreLimits {
             memory: u64::MAX,
-            promisable_memory: u64::MAX,
+            reservable_memory: u64::MAX,
             files: u64::MAX,
             cache: u64::MAX,
             index: u64::MAX,
@@ -142,7 +142,7 @@ impl Jetstream {
     }
 
     /// The store's path, as shown in nats-server's log and monitoring pages.
-    pub fn shown_directory(&self) -> String {
+    pub fn display_directory(&self) -> String {
         self.store().display().to_string()
     }
 
@@ -152,9 +152,9 @@ impl Jetstream {
     }
 
     /// The limit on the sum of all accounts' `max_memory`.
-    pub fn promisable_memory(&self) -> u64 {
+    pub fn reservable_memory(&self) -> u64 {
         self.max_memory_store
-            .unwrap_or(self.found.promisable_memory)
+            .unwrap_or(self.found.reservable_memory)
     }
 
     /// The effective limit on bytes in file streams, across all accounts.
@@ -187,7 +187,7 @@ impl Jetstream {
             format!("  Max Cache:       {}", friendly_bytes(self.cache())),
             format!("  Max Index:       {}", friendly_bytes(self.index())),
             format!("  Max Assets:      {}", friendly_bytes(self.asset_memory())),
-            format!("  Store Directory: {:?}", self.shown_directory()),
+            format!("  Store Directory: {:?}", self.display_directory()),
         ];
         if self.keys.key.is_some() {
             lines.push(format!("  Encryption:      {}", self.keys.cipher.name()));
@@ -211,7 +211,7 @@ impl Jetstream {
     }
 
     /// Mappings for `$JS.<domain>.API`, by which clients reach the JetStream of a domain.
-    pub fn mappings_of_domain(&self) -> impl Iterator<Item = Mapping> + '_ {
+    pub fn domain_mappings(&self) -> impl Iterator<Item = Mapping> + '_ {
         let subjects = API_SUBJECTS.iter().filter(|_| !self.domain.is_empty());
         subjects.map(|(beginning, subject)| Mapping {
             source: format!("$JS.{}.API.{subject}", self.domain),
@@ -225,7 +225,7 @@ impl Jetstream {
 
     /// Adds the domain mappings for the `META`, `SERVER` and `ACCOUNT` APIs to the system account.
     pub fn map_domain_for_operators(&self, system: &mut Account) {
-        for mapping in self.mappings_of_domain() {
+        for mapping in self.domain_mappings() {
             let ends = ["META.>", "SERVER.>", "ACCOUNT.>"];
             if ends.iter().any(|end| mapping.source.ends_with(end)) {
                 add_unless_mapped(system, mapping);
@@ -233,10 +233,10 @@ impl Jetstream {
         }
     }
 
-    /// For an account without JetStream, adds the mappings from [`Jetstream::mappings_of_domain`]
+    /// For an account without JetStream, adds the mappings from [`Jetstream::domain_mappings`]
     /// that lead to its service imports. A leaf node can reach those imports only through a domain.
     pub fn map_domain_for_imports(&self, account: &mut Account) {
-        for mapping in self.mappings_of_domain() {
+        for mapping in self.domain_mappings() {
             let leads_to_import = |to: &Destination| imports_any(account, &to.subject);
             let is_wanted = mapping.destinations.iter().any(leads_to_import)
                 && !imports_any(account, &mapping.source);
@@ -271,7 +271,7 @@ fn add_unless_mapped(account: &mut Account, mapping: Mapping) {
 
 /// Adds the mappings to an account's default domain: the one that `default_js_domain` names, if the
 /// account has no JetStream, or else the one that the server has `joined`. They are the inverse of
-/// [`Jetstream::mappings_of_domain`].
+/// [`Jetstream::domain_mappings`].
 pub fn map_default_domain(
     account: &mut Account,
     domains: &BTreeMap<String, String>,
@@ -339,7 +339,7 @@ impl Default for Jetstream {
             max_cache: None,
             max_index: None,
             max_asset_memory: None,
-            found: FoundStores::default(),
+            found: DetectedStoreLimits::default(),
             keys: StoreKeys::default(),
             archive: None,
             has_empty_key: false,
@@ -395,9 +395,9 @@ mod tests {
     fn the_log_tells_limits_directory_and_domain() {
         let jetstream = Jetstream {
             max_file_store: Some(1024),
-            found: FoundStores {
+            found: DetectedStoreLimits {
                 memory: 2048,
-                promisable_memory: 8192,
+                reservable_memory: 8192,
                 files: 4096,
                 cache: 512,
                 index: 256,

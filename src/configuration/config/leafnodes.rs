@@ -61,7 +61,7 @@ pub struct LeafRemote {
     pub ignores_discovered: bool,
     /// The name of the local account.
     pub account: String,
-    pub proof: Option<LeafProof>,
+    pub proof: Option<LeafCredentials>,
     /// Need not include a certificate.
     pub tls: Option<Tls>,
     /// Whether this server acts as the hub, although it is the one that dials.
@@ -83,7 +83,7 @@ pub struct LeafRemote {
 
 /// The key with which a leaf node signs the nonce.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LeafProof {
+pub enum LeafCredentials {
     /// A `.creds` file with a JWT and a seed.
     Creds(PathBuf),
     Seed(Secret),

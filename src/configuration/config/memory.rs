@@ -50,7 +50,7 @@ const RESERVE_BYTES: u64 = 64 << 20;
 const FIRST_BYTES: u64 = 192 << 20;
 
 /// The default of `max_pending`.
-const USUAL_PENDING_BYTES: u64 = 64 << 20;
+const DEFAULT_PENDING_BYTES: u64 = 64 << 20;
 
 impl MemorySource {
     /// The name used on `/varz` and in metrics.
@@ -121,13 +121,13 @@ impl Options {
             None => self.memory.without_reserve() / 2,
         };
         match self.max_pending as u64 {
-            raised if raised > USUAL_PENDING_BYTES => part.max(raised),
+            raised if raised > DEFAULT_PENDING_BYTES => part.max(raised),
             _ => part,
         }
     }
 
     /// Maximum size of one shard's lookup cache, given the number of `shards`.
-    pub fn look_ups_max(&self, shards: usize) -> usize {
+    pub fn lookup_cache_bytes_max(&self, shards: usize) -> usize {
         let part = self.memory.part(Part::LookUps) / shards as u64;
         usize::try_from(part).map_or(CACHED_BYTES_MAX, |part| part.min(CACHED_BYTES_MAX))
     }
@@ -183,7 +183,7 @@ mod tests {
             memory: MemoryBudget::new(128 << 20, MemorySource::Cgroup),
             ..Options::default()
         };
-        assert_eq!(options.max_pending as u64, USUAL_PENDING_BYTES);
+        assert_eq!(options.max_pending as u64, DEFAULT_PENDING_BYTES);
         assert_eq!(options.backlogs_max(), 32 << 20);
         options.max_pending = 100 << 20;
         assert_eq!(options.backlogs_max(), 100 << 20);

@@ -26,14 +26,14 @@ pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
 pub const COPY_PREFIXES: [&str; 2] = [QUEUED_PREFIX, RETAINED_PREFIX];
 
 /// Prefix of the stream names of an account's session stores, other than the first.
-pub const FURTHER_STREAM_PREFIX: &str = "$MQTT_keeper_";
+pub const EXTRA_STREAM_PREFIX: &str = "$MQTT_keeper_";
 
 pub const SESSION_STORES_MAX: u8 = 32;
 
 /// The index of the session store that uses `stream`. `None` for the first store, and for any other
 /// stream.
-pub fn further_store_of(stream: &str) -> Option<u8> {
-    let digits = stream.strip_prefix(FURTHER_STREAM_PREFIX)?;
+pub fn extra_store_index(stream: &str) -> Option<u8> {
+    let digits = stream.strip_prefix(EXTRA_STREAM_PREFIX)?;
     let index: u8 = digits.parse().ok()?;
     (index < SESSION_STORES_MAX && !digits.starts_with(['0', '+'])).then_some(index)
 }

@@ -10,7 +10,7 @@ use super::table::{LAME_DUCK_DURATION_MIN, Options};
 use super::tls::HandshakeFirst;
 use super::tls::Tls;
 use crate::model::{
-    Access, Auth, CertifiedWays, ConnectionType, Credentials, Trust, User, is_default_user,
+    Access, Auth, CertMappedTypes, ConnectionType, Credentials, Trust, User, is_default_user,
 };
 use std::sync::Arc;
 use trunkline_base::go_text::go_quote;
@@ -39,7 +39,7 @@ impl Options {
 
     /// Adjusts reloaded options when the first remote is added or the last one is removed. A server
     /// that has had remotes keeps an empty list of them, and its cluster name does not change.
-    pub fn keep_edges(&mut self, old: &Options) {
+    pub fn carry_over_leafnodes(&mut self, old: &Options) {
         if old.leafnodes.is_some() {
             self.leafnodes.get_or_insert_default();
         }
@@ -59,7 +59,7 @@ impl Options {
             auth: &self.auth,
             no_auth_user: self.no_auth_user.as_deref(),
             maps_certificates: self.tls.as_ref().is_some_and(|tls| tls.map),
-            certified_ways: self.certified_ways(),
+            cert_mapped_types: self.cert_mapped_types(),
             trusted_proxies: &self.trusted_proxies,
             proxy_required: self.proxy_required,
             callout: self.auth_callout.as_ref(),
@@ -88,14 +88,14 @@ impl Options {
         Access {
             auth,
             no_auth_user: None,
-            certified_ways: CertifiedWays::default(),
+            cert_mapped_types: CertMappedTypes::default(),
             callout: None,
             oidc: &[],
             ..as_clients
         }
     }
 
-    fn certified_ways(&self) -> CertifiedWays {
+    fn cert_mapped_types(&self) -> CertMappedTypes {
         use ConnectionType::{Console, Http, Leafnode, Mqtt, MqttWebsocket, Standard, Websocket};
         let maps = |kind: &ConnectionType| self.maps_certificates(*kind);
         let shares_users = self.leaf_port().is_some_and(|leaf| leaf.auth.is_none());
@@ -109,7 +109,7 @@ impl Options {
             Some(Mqtt),
             Some(MqttWebsocket),
         ];
-        CertifiedWays(ways.map(|kind| kind.filter(maps)))
+        CertMappedTypes(ways.map(|kind| kind.filter(maps)))
     }
 
     /// Whether certificates are mapped to users for `kind`. As in nats-server, the `mqtt` block
@@ -221,7 +221,7 @@ impl Options {
     }
 
     /// `max_connections` as nats-server reports it: -1 if no client may connect.
-    pub fn shown_max_connections(&self) -> i64 {
+    pub fn reported_max_connections(&self) -> i64 {
         match self.max_connections {
             0 => -1,
             max => i64::from(max),
@@ -291,7 +291,7 @@ impl Options {
                 "The user or token of the websocket block has no effect with operators".to_owned(),
             );
         }
-        if self.unix_socket.is_none() && self.has_processes() {
+        if self.unix_socket.is_none() && self.has_peer_credential_users() {
             warnings.push(
                 "Users with peer_user or peer_group cannot connect: there is no unix_socket"
                     .to_owned(),
@@ -368,7 +368,7 @@ impl Options {
     }
 
     /// Whether any user authenticates by peer credentials.
-    fn has_processes(&self) -> bool {
+    fn has_peer_credential_users(&self) -> bool {
         let is_process = |user: &User| matches!(user.credentials, Credentials::Process { .. });
         matches!(&self.auth, Auth::Users(users) if users.iter().any(is_process))
     }
@@ -379,7 +379,7 @@ impl Options {
         let Auth::Users(users) = &self.auth else {
             return None;
         };
-        let certified_ways = self.certified_ways();
+        let cert_mapped_types = self.cert_mapped_types();
         let is_meant =
             |name: &str| is_default_user(name) || self.no_auth_user.as_deref() == Some(name);
         let without = |user: &&User| match &user.credentials {
@@ -388,7 +388,7 @@ impl Options {
         };
         let mut others = users
             .iter()
-            .filter(|user| !certified_ways.are_only_proof_of(user));
+            .filter(|user| !cert_mapped_types.is_only_credential_of(user));
         others.find(without).map(User::name)
     }
 

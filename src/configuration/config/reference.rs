@@ -4,7 +4,7 @@
 
 use super::help::{HEADINGS, dashed};
 use super::table::blocks::{BLOCKS, HEADINGS as HEADINGS_OF_BLOCKS};
-use super::table::{Effect, Group, OptionKind, Row, Seconds, rows, shown_range};
+use super::table::{Effect, Group, OptionKind, Row, Seconds, format_range, rows};
 use std::fmt::Write;
 
 /// Unsupported keys that nats-server also lacks on Linux, because they are Windows-only.
@@ -177,8 +177,8 @@ fn value(row: &Row) -> String {
     match &row.kind {
         OptionKind::Text(_) => "text".to_owned(),
         OptionKind::Switch(_) => "true or false".to_owned(),
-        OptionKind::Integer(range, ..) => format!("number, {}", shown_range(range)),
-        OptionKind::Size(range, ..) => format!("size, {}", shown_range(range)),
+        OptionKind::Integer(range, ..) => format!("number, {}", format_range(range)),
+        OptionKind::Size(range, ..) => format!("size, {}", format_range(range)),
         OptionKind::Span(..) => match row.seconds {
             Seconds::Plain { .. } => "duration, or seconds".to_owned(),
             Seconds::Refused { min } if !min.is_zero() => {

@@ -222,13 +222,13 @@ impl Replica {
     }
 
     /// Runs a leader's work: commits, and proposes the open changes when they are due. `is_awaited`
-    /// means that some output depends on these changes. `is_amid_change` means that an entry must
-    /// not end now. Returns whether the commit has advanced.
+    /// means that some output depends on these changes. `has_change_in_progress` means that an
+    /// entry must not end now. Returns whether the commit has advanced.
     pub fn lead(
         &mut self,
         log: &mut Log,
         is_awaited: bool,
-        is_amid_change: bool,
+        has_change_in_progress: bool,
         now: Now,
     ) -> bool {
         let mut is_news = self.commit(log, now);
@@ -244,7 +244,7 @@ impl Replica {
                 let is_due = is_wanted
                     && log.replication().map_or(0, |own| own.unanswered_count()) < UNCOMMITTED_MAX
                     || bytes >= ENTRY_BYTES;
-                if is_due && !is_amid_change {
+                if is_due && !has_change_in_progress {
                     self.close_entry(log, now);
                     is_news |= self.commit(log, now);
                 } else if self.close_at <= now {
@@ -261,7 +261,7 @@ impl Replica {
         let open = log.replication().and_then(|own| own.open_bytes());
         let steps = price::LOOK_UP + 3 * open.unwrap_or(0) / price::COPIED;
         log.meter.count(steps);
-        self.group.ask_for_reports(log.is_early());
+        self.group.request_write_reports(log.is_early());
         log.replicator().close_entry(|changes| {
             if changes.is_empty() {
                 self.group.read(now)

@@ -24,7 +24,7 @@ pub struct Repair {
     fetch: Option<Fetch>,
     /// Requests from other replicas that are waiting for a read or a commit. At most one per
     /// server.
-    questions: Vec<Question>,
+    questions: Vec<RepairRequest>,
     /// The servers that have not responded, and since when.
     silent: Vec<(Peer, Now)>,
     /// Number of messages repaired since the last call of `take_repaired`.
@@ -44,7 +44,7 @@ struct Fetch {
 }
 
 #[derive(Debug)]
-struct Question {
+struct RepairRequest {
     from: (Peer, u64),
     group: u64,
     sequence: Sequence,
@@ -88,7 +88,7 @@ impl Repair {
             is_urgent,
         } = step
         {
-            let is_known = |it: &Question| {
+            let is_known = |it: &RepairRequest| {
                 (it.from.0, it.sequence, it.offset) == (frame.peer, sequence, offset)
             };
             let removed = self
@@ -97,7 +97,7 @@ impl Repair {
                 .find(|it| is_known(it))
                 .and_then(|it| it.removed);
             self.questions.retain(|it| it.from.0 != frame.peer);
-            self.questions.push(Question {
+            self.questions.push(RepairRequest {
                 from: (frame.peer, frame.from),
                 group,
                 sequence,
@@ -229,7 +229,7 @@ impl Repair {
 
     /// Responds to all pending requests with `Lacks`. For a replica that cannot read its files.
     pub fn refuse(&mut self, group: &mut Group) {
-        for Question { from, sequence, .. } in self.questions.drain(..) {
+        for RepairRequest { from, sequence, .. } in self.questions.drain(..) {
             let lacks = RepairStep::Lacks { end: Sequence::MAX };
             group.send_to(from.0, from.1, Body::Repair(sequence, lacks));
         }
@@ -335,7 +335,7 @@ impl Fetch {
     }
 }
 
-impl Question {
+impl RepairRequest {
     /// Returns `None` if the response is not known yet.
     fn answer(&mut self, log: &mut Log, may_apply: bool) -> Option<RepairStep> {
         let sequence = self.sequence;

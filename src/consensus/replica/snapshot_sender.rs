@@ -64,12 +64,12 @@ pub(super) struct SnapshotSender {
     in_flight: u64,
     heard_at: Now,
     offer_at: Now,
-    need: Need,
+    need: CommitDependency,
 }
 
 /// Whether commits depend on the member that receives a snapshot.
 #[derive(Clone, Copy, Debug)]
-enum Need {
+enum CommitDependency {
     /// The member is not a voter.
     None,
     /// The other voters form a majority, but one of them may be unable to store entries, which it
@@ -262,7 +262,7 @@ impl SnapshotSender {
     /// Notifies the member that its snapshot is cancelled, because it applies no entries while it
     /// waits for one. An out-of-order chunk aborts a snapshot, even on a server of an earlier
     /// release.
-    fn call_off(&self, group: &mut Group) {
+    fn cancel_transfer(&self, group: &mut Group) {
         if !matches!(self.phase, Phase::Finished(_)) || !self.slices.is_empty() {
             let step = SnapshotStep::Piece {
                 number: 0,
@@ -374,12 +374,12 @@ impl Replica {
     pub fn is_deadlocked(&self, now: Now) -> bool {
         let since = self.stalled_since;
         let is_over = |one: &SnapshotSender| match one.need {
-            Need::None => false,
-            Need::IfOthersFail(wait) => {
+            CommitDependency::None => false,
+            CommitDependency::IfOthersFail(wait) => {
                 since.max(self.group.server_committed_at()).after(wait) <= now
                     || since.after(TURN_WAIT_MAX.max(wait)) <= now
             }
-            Need::Certain => since.after(STALL_MAX) <= now,
+            CommitDependency::Certain => since.after(STALL_MAX) <= now,
         };
         self.holds_snapshots() && self.senders.iter().any(is_over)
     }
@@ -400,7 +400,7 @@ impl Replica {
         let is_whole =
             log.damage().is_none() || !log.awaits_messages() && log.unlisted_losses().is_empty();
         let base = group.cache().0;
-        for to in group.take_behind() {
+        for to in group.take_lagging_members() {
             if !self.senders.iter().any(|one| one.to == to) {
                 self.senders.push(SnapshotSender {
                     to,
@@ -420,7 +420,7 @@ impl Replica {
                     in_flight: 0,
                     heard_at: now,
                     offer_at: now,
-                    need: Need::None,
+                    need: CommitDependency::None,
                 });
             }
         }
@@ -445,7 +445,7 @@ impl Replica {
             let is_open = group.is_leader() && is_up;
             let goes_on = is_open && !is_silent && group.progress(one.to, now).matched < goal;
             if is_open && !goes_on {
-                one.call_off(group);
+                one.cancel_transfer(group);
             }
             goes_on
         });
@@ -461,9 +461,11 @@ impl Replica {
             });
             for one in &mut self.senders {
                 one.need = match (group.members().is_voter(one.to), can_commit) {
-                    (false, _) => Need::None,
-                    (true, true) => Need::IfOthersFail(known_peers.patience().saturating_mul(2)),
-                    (true, false) => Need::Certain,
+                    (false, _) => CommitDependency::None,
+                    (true, true) => {
+                        CommitDependency::IfOthersFail(known_peers.patience().saturating_mul(2))
+                    }
+                    (true, false) => CommitDependency::Certain,
                 };
             }
         }

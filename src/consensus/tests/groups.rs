@@ -10,7 +10,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
 use trunkline_log::testing::seeds;
-use trunkline_wal::{self as wal, Change, News, Receipt, Update};
+use trunkline_wal::{self as wal, Change, MemberEvent, Receipt, Update};
 
 const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
 
@@ -85,7 +85,7 @@ impl Node {
         assert_eq!(self.holder, self.shard);
         let receipt = Receipt::FOUND;
         let log = self.group.raft_log.as_mut().expect("it has made an update");
-        log.hear(News::Durable { number, receipt });
+        log.hear(MemberEvent::Durable { number, receipt });
         true
     }
 }
@@ -137,7 +137,7 @@ impl Net {
                 };
                 node.known_peers.servers.insert(peer, presence);
             }
-            node.group.look_around(self.now);
+            node.group.handle_peers_changed(self.now);
         }
     }
 
@@ -267,7 +267,7 @@ impl Net {
                 self.frames.push_back((peer, bytes));
             }
         }
-        for to in self.nodes[place].group.take_behind() {
+        for to in self.nodes[place].group.take_lagging_members() {
             let Node {
                 group, known_peers, ..
             } = &self.nodes[place];

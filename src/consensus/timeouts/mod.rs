@@ -80,7 +80,7 @@ impl Group {
         self.patience.waited.add(TICK, is_late);
         // The leader may be quiescent, while something has woken only this member.
         if self.patience.waited.millis / ASK_EVERY_MILLIS > before {
-            self.ask_to_join(leader);
+            self.send_join_request(leader);
         }
         self.patience.waited.is_over(known_peers)
     }

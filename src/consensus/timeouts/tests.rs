@@ -87,7 +87,7 @@ impl Net {
         let now = self.now;
         if node.beats {
             let own = &node.known_peers.servers[&PEERS[place]];
-            own.signs.note_beat(false, now);
+            own.signs.record_heartbeat(false, now);
         }
         if !node.runs {
             return;
@@ -170,7 +170,7 @@ fn a_leader_whose_server_is_down_is_replaced_at_once() {
     for node in &mut net.nodes[1..] {
         let gone = node.known_peers.servers.get_mut(&PEERS[0]);
         gone.expect("it is known").is_up = false;
-        node.group.look_around(net.now);
+        node.group.handle_peers_changed(net.now);
     }
     net.run(150);
     assert!(matches!(net.leaders()[..], [(1 | 2, 3)]));

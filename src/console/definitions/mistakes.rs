@@ -32,7 +32,7 @@ pub(super) fn read<T: ReadConfig + Serialize>(
     let given = json_errors::decode(text.as_bytes())?;
     let mut sentences = Vec::new();
     let config = T::read(text.as_bytes(), unknown).map_err(|in_gos_words| {
-        find_refused::<T>(&given, &[], unknown, &mut sentences);
+        find_rejected::<T>(&given, &[], unknown, &mut sentences);
         if sentences.is_empty() {
             in_gos_words
         } else {
@@ -40,7 +40,7 @@ pub(super) fn read<T: ReadConfig + Serialize>(
         }
     })?;
     if unknown == UnknownFields::Ignore {
-        find_refused::<T>(&given, &[], UnknownFields::Refuse, &mut sentences);
+        find_rejected::<T>(&given, &[], UnknownFields::Refuse, &mut sentences);
     }
     let taken = serde_json::to_value(&config).unwrap_or_default();
     find_repeated(&given, &taken, &[], &mut sentences);
@@ -49,7 +49,7 @@ pub(super) fn read<T: ReadConfig + Serialize>(
 }
 
 /// Adds a message for each innermost part of `value` that the parser rejects.
-fn find_refused<T: ReadConfig>(
+fn find_rejected<T: ReadConfig>(
     value: &Value,
     path: &[Step<'_>],
     unknown: UnknownFields,
@@ -62,12 +62,12 @@ fn find_refused<T: ReadConfig>(
     match value {
         Value::Object(object) if takes(json!({})) => {
             for (key, part) in object {
-                find_refused::<T>(part, &then(path, Step::Key(key)), unknown, sentences);
+                find_rejected::<T>(part, &then(path, Step::Key(key)), unknown, sentences);
             }
         }
         Value::Array(items) if takes(json!([])) => {
             for (index, part) in items.iter().enumerate() {
-                find_refused::<T>(part, &then(path, Step::Item(index)), unknown, sentences);
+                find_rejected::<T>(part, &then(path, Step::Item(index)), unknown, sentences);
             }
         }
         _ if refusal::<T>(value, path, UnknownFields::Ignore).is_none() => {
@@ -76,14 +76,14 @@ fn find_refused<T: ReadConfig>(
         _ => {
             let name = name_of(path);
             let given = value.to_string();
-            let wanted = wanted_at::<T>(path);
+            let wanted = expected_at::<T>(path);
             sentences.push(format!("{name} must be {wanted}, not {given:.100}."));
         }
     }
 }
 
 /// Describes the values that the parser accepts at `path`.
-fn wanted_at<T: ReadConfig>(path: &[Step<'_>]) -> String {
+fn expected_at<T: ReadConfig>(path: &[Step<'_>]) -> String {
     let refusal = |sample: Value| refusal::<T>(&sample, path, UnknownFields::Ignore);
     if refusal(json!(true)).is_some_and(|text| text.ends_with("time.Duration")) {
         return "a whole number of nanoseconds, such as 30000000000 for 30 s".to_owned();

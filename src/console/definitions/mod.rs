@@ -4,8 +4,8 @@
 //! the JetStream API's own parser, defaults and validation.
 //!
 //! Console endpoints accept no request body. The query parameter `packed` therefore holds a JSON
-//! array of [`Question`]s, zlib-compressed and base64url-encoded. The response has one [`Reading`]
-//! for each.
+//! array of [`DefinitionRequest`]s, zlib-compressed and base64url-encoded. The response has one
+//! [`DefinitionResult`] for each.
 //!
 //! Invariant: the endpoint needs no login, so it must not consult any account, stream or limit. A
 //! response depends only on the request, and on whether the server rejects unknown keys.
@@ -48,7 +48,7 @@ enum Kind {
 /// One configuration to check. Configurations are embedded as JSON strings, so that a malformed one
 /// does not affect the others.
 #[derive(Debug, Deserialize)]
-struct Question {
+struct DefinitionRequest {
     kind: Kind,
     config: String,
     /// The configuration that `config` would replace.
@@ -59,7 +59,7 @@ struct Question {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Reading {
+struct DefinitionResult {
     /// The configuration with defaults applied, or as given if validation rejects it. `None` if it
     /// cannot be parsed.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,9 +92,9 @@ pub(crate) async fn definitions(context: &MonitorContext, query: &Query) -> Resu
             Kind::Stream => read::<StreamConfig>(&question, unknown),
             Kind::Consumer => read::<ConsumerConfig>(&question, unknown),
         };
-        readings.push(reading.unwrap_or_else(|error| Reading {
+        readings.push(reading.unwrap_or_else(|error| DefinitionResult {
             error: Some(error),
-            ..Reading::default()
+            ..DefinitionResult::default()
         }));
         // Yield, because health checks run on this thread too.
         yield_now().await;
@@ -102,7 +102,7 @@ pub(crate) async fn definitions(context: &MonitorContext, query: &Query) -> Resu
     Ok(Reply::page(JSON, json::write(&readings)))
 }
 
-fn unpack(packed: &str) -> Result<Vec<Question>, String> {
+fn unpack(packed: &str) -> Result<Vec<DefinitionRequest>, String> {
     let compressed = (BASE64URL_NOPAD.decode(packed.as_bytes()))
         .map_err(|error| format!("packed is not base64 for URLs: {error}"))?;
     let mut text = Vec::new();
@@ -112,7 +112,7 @@ fn unpack(packed: &str) -> Result<Vec<Question>, String> {
     if text.len() > BYTES_MAX {
         return Err(format!("packed has more than {BYTES_MAX} bytes"));
     }
-    let questions: Vec<Question> = serde_json::from_slice(&text)
+    let questions: Vec<DefinitionRequest> = serde_json::from_slice(&text)
         .map_err(|error| format!("packed is no list of definitions: {error}"))?;
     if questions.len() > QUESTIONS_MAX {
         return Err(format!("packed has more than {QUESTIONS_MAX} definitions"));
@@ -124,7 +124,10 @@ fn unpack(packed: &str) -> Result<Vec<Question>, String> {
 ///
 /// # Errors
 /// If a configuration cannot be parsed.
-fn read<T: Definition>(question: &Question, unknown: UnknownFields) -> Result<Reading, String> {
+fn read<T: Definition>(
+    question: &DefinitionRequest,
+    unknown: UnknownFields,
+) -> Result<DefinitionResult, String> {
     let (given, mut hints) = mistakes::read::<T>(&question.config, unknown)?;
     let existing = (question.existing.as_ref())
         .map(|text| T::read(text.as_bytes(), UnknownFields::Ignore))
@@ -135,7 +138,7 @@ fn read<T: Definition>(question: &Question, unknown: UnknownFields) -> Result<Re
         Err(error) => (given.settings(), Some(error.description.into_owned())),
     };
     let differences = existing.map(|it| differences(&it.settings(), &config));
-    Ok(Reading {
+    Ok(DefinitionResult {
         config: Some(config),
         error,
         hints,

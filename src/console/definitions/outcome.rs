@@ -54,13 +54,13 @@ impl Definition for StreamConfig {
     }
 
     fn warning(&self) -> Option<String> {
-        let text = OF_STREAMS.warning(&users_part(&self.metadata))?;
+        let text = OF_STREAMS.warning(&user_metadata(&self.metadata))?;
         Some(sentence(&text))
     }
 
     fn settings(&self) -> Value {
         let own = StreamConfig {
-            metadata: users_part(&self.metadata),
+            metadata: user_metadata(&self.metadata),
             ..self.clone()
         };
         serde_json::to_value(own).unwrap_or_default()
@@ -97,13 +97,13 @@ impl Definition for ConsumerConfig {
     }
 
     fn warning(&self) -> Option<String> {
-        let text = OF_CONSUMERS.warning(&users_part(&self.metadata))?;
+        let text = OF_CONSUMERS.warning(&user_metadata(&self.metadata))?;
         Some(sentence(&text))
     }
 
     fn settings(&self) -> Value {
         let own = ConsumerConfig {
-            metadata: users_part(&self.metadata),
+            metadata: user_metadata(&self.metadata),
             pause_until: None,
             ..self.clone()
         };
@@ -120,7 +120,7 @@ fn around<'a>(stream: &'a StreamConfig, account: &'a AccountLimits) -> Surroundi
     }
 }
 
-fn users_part(metadata: &Metadata) -> Metadata {
+fn user_metadata(metadata: &Metadata) -> Metadata {
     let mut own = metadata.clone();
     own.retain(|key, _| !key.starts_with("_nats."));
     own

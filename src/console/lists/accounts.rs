@@ -1,8 +1,8 @@
 //! This server's part of the account list. Merging sums the numbers in a row, except for its
 //! `limits`.
 
-use super::listing::{Part, Wanted};
-use super::parts::chooses;
+use super::listing::{ListQuery, Part};
+use super::parts::matches_filter;
 use serde_json::json;
 use std::collections::BTreeMap;
 use trunkline_monitor::context::MonitorContext;
@@ -15,14 +15,14 @@ use trunkline_monitor::troubles::census::Census;
 pub(super) async fn part(
     context: &MonitorContext,
     census: &Census,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
 ) -> Result<Part, Refusal> {
     let figures = context.surveyor.scan().await?.accounts().await?;
     let stored = account_limits::stored(census);
     let all = context.accounts().filter(|(_, one)| {
-        chooses(query, "acc", &one.name)
-            && wanted.finds(&format!("{} {}", one.name, one.tag()).to_lowercase())
+        matches_filter(query, "acc", &one.name)
+            && wanted.matches_search(&format!("{} {}", one.name, one.tag()).to_lowercase())
     });
     let rows = all.map(|(id, account)| {
         let own = figures.of(id);

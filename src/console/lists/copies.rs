@@ -1,8 +1,8 @@
 //! The streams that mirror or source a given stream in the same account. The census identifies
 //! them, and the state of their links is fetched live.
 
-use super::listing::{Part, Wanted, largest_first};
-use super::parts::by_trouble;
+use super::listing::{ListQuery, Part, largest_first};
+use super::parts::severity_key;
 use serde_json::json;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
@@ -14,7 +14,7 @@ use trunkline_monitor::troubles::census::{Census, local_origins};
 pub(super) async fn part(
     context: &MonitorContext,
     census: &Census,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
 ) -> Result<Part, Refusal> {
     let account = query.text("acc");
@@ -27,7 +27,7 @@ pub(super) async fn part(
         row.shown.account == account && row.shown.origins.iter().any(|it| it == origin)
     });
     let rows = rows.map(|row| {
-        let figure = by_trouble(row.shown.trouble.as_ref(), 0);
+        let figure = severity_key(row.shown.trouble.as_ref(), 0);
         (largest_first(figure), &*row.key, &row.shown)
     });
     let mut part = wanted.part(rows, |one| json!(one));

@@ -3,8 +3,8 @@
 //! `acc`, `stream`, `consumer` and `failure` filter rows by exact name. Failures that applications
 //! expect are listed only if `expected` is set or they are requested by name.
 
-use super::listing::{Part, Wanted, largest_first};
-use super::parts::chooses;
+use super::listing::{ListQuery, Part, largest_first};
+use super::parts::matches_filter;
 use serde_json::json;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
@@ -13,7 +13,7 @@ use trunkline_monitor::troubles::failures::{self, Listed};
 
 pub(super) async fn part(
     context: &MonitorContext,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
 ) -> Result<Part, Refusal> {
     let recent = failures::recent(context).await?;
@@ -29,12 +29,12 @@ pub(super) async fn part(
         (with_expected || !one.expected || !query.text("failure").is_empty())
             && names
                 .iter()
-                .all(|(argument, name)| chooses(query, argument, name))
+                .all(|(argument, name)| matches_filter(query, argument, name))
     });
     let keyed: Vec<_> = rows.map(|one| (one.words(), one)).collect();
     let found = keyed
         .iter()
-        .filter(|(key, _)| wanted.finds(&key.to_lowercase()));
+        .filter(|(key, _)| wanted.matches_search(&key.to_lowercase()));
     let figure = |one: &Listed<'_>| match wanted.sort {
         "last" => one.quiet_millis,
         _ => largest_first(one.count),

@@ -1,7 +1,7 @@
 //! Summarizes the consumers of one stream in a single row of bounded size, for the flow diagram.
 
-use super::listing::{Part, Wanted};
-use super::parts::by_trouble;
+use super::listing::{ListQuery, Part};
+use super::parts::severity_key;
 use serde_json::json;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const LETTER_SUBJECTS_NAMED: usize = 4;
 
 /// The row for `stream` in the account `acc`, if it is in this server's census. Consumers with
 /// alerts come first, then those with the largest backlog. `rest` sums up the others.
-pub(super) fn part(census: &Census, wanted: &Wanted, query: &Query) -> Part {
+pub(super) fn part(census: &Census, wanted: &ListQuery, query: &Query) -> Part {
     let names = (query.text("acc"), query.text("stream"));
     let streams = census.streams.iter();
     let found = streams.filter(|row| (&*row.shown.account, &*row.shown.name) == names);
@@ -24,7 +24,7 @@ pub(super) fn part(census: &Census, wanted: &Wanted, query: &Query) -> Part {
         let mut all: Vec<&Consumer> = all
             .filter(|one| (&*one.account, &*one.stream) == names)
             .collect();
-        all.sort_cold_by_key(|one| Reverse(by_trouble(one.trouble.as_ref(), one.lag())));
+        all.sort_cold_by_key(|one| Reverse(severity_key(one.trouble.as_ref(), one.lag())));
         let (first, rest) = all.split_at(all.len().min(CONSUMERS_NAMED));
         let in_all = letter_subjects(&all);
         let in_rest = letter_subjects(rest);

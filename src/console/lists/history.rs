@@ -3,8 +3,8 @@
 //! `acc`, `stream` and `consumer` select rows by their exact names. `major` selects the events for
 //! the overview, and `clients` adds who requested each change.
 
-use super::listing::{Part, Wanted, largest_first};
-use super::parts::chooses;
+use super::listing::{ListQuery, Part, largest_first};
+use super::parts::matches_filter;
 use trunkline_jetstream::history::Event;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::events::{is_major, public_json, summary};
@@ -13,7 +13,7 @@ use trunkline_monitor::reply::Refusal;
 
 pub(super) fn part(
     context: &MonitorContext,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
 ) -> Result<Part, Refusal> {
     let only_major = query.boolean("major")?;
@@ -21,11 +21,11 @@ pub(super) fn part(
     let is_search = !query.text("search").is_empty();
     let table = context.events();
     let events = table.all().filter(|event| {
-        chooses(query, "acc", &event.account)
-            && chooses(query, "stream", &event.stream)
-            && chooses(query, "consumer", &event.consumer)
+        matches_filter(query, "acc", &event.account)
+            && matches_filter(query, "stream", &event.stream)
+            && matches_filter(query, "consumer", &event.consumer)
             && (!only_major || is_major(event))
-            && (!is_search || wanted.finds(&searched_text(event, with_clients)))
+            && (!is_search || wanted.matches_search(&searched_text(event, with_clients)))
     });
     // Events from one turn share a timestamp. Inverting their IDs sorts the newest first.
     let keyed: Vec<_> = events

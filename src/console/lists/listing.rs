@@ -111,7 +111,7 @@ const OF_STREAMS: &[&str] = &[
 ];
 
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct ListQuery {
     pub(super) list: List,
     pub(super) sort: &'static str,
     pub(super) is_reversed: bool,
@@ -141,8 +141,8 @@ pub(super) fn largest_first(value: u64) -> u64 {
     u64::MAX - value
 }
 
-impl Wanted {
-    pub(super) fn read(query: &Query) -> Result<Wanted, Refusal> {
+impl ListQuery {
+    pub(super) fn read(query: &Query) -> Result<ListQuery, Refusal> {
         let refuse = |what: &str, known: &[&str]| {
             Refusal::Bad(format!("{what} must be one of {}", known.join(", ")))
         };
@@ -163,7 +163,7 @@ impl Wanted {
             )));
         }
         let search = query.text("search").trim();
-        Ok(Wanted {
+        Ok(ListQuery {
             list: *list,
             sort: sort.ok_or_else(|| refuse("sort", sorts))?,
             is_reversed: query.boolean("reverse")?,
@@ -180,12 +180,15 @@ impl Wanted {
     }
 
     /// Whether the search term occurs in `text`, which must be lowercase.
-    pub(super) fn finds(&self, text: &str) -> bool {
+    pub(super) fn matches_search(&self, text: &str) -> bool {
         text.contains(&self.search)
     }
 
     /// Whether the search term is a subject that a stream with these `subjects` would store.
-    pub(super) fn finds_subject<'a>(&self, mut subjects: impl Iterator<Item = &'a String>) -> bool {
+    pub(super) fn matches_subject<'a>(
+        &self,
+        mut subjects: impl Iterator<Item = &'a String>,
+    ) -> bool {
         self.subject.as_ref().is_some_and(|(wanted, is_literal)| {
             subjects.any(|own| {
                 if *is_literal {
@@ -236,7 +239,7 @@ impl Wanted {
         }
         let sent = rows.len();
         if self.list == List::Accounts {
-            rows = self.add_up(rows);
+            rows = self.sum_rows_by_name(rows);
         }
         rows.sort_cold_by(|(one, _), (other, _)| self.directed(one.cmp(other)));
         // Several servers may report the same alert.
@@ -260,7 +263,7 @@ impl Wanted {
     }
 
     /// Combines rows with the same name by summing their numeric fields.
-    fn add_up(&self, rows: Vec<(Key, Value)>) -> Vec<(Key, Value)> {
+    fn sum_rows_by_name(&self, rows: Vec<(Key, Value)>) -> Vec<(Key, Value)> {
         let mut sums: BTreeMap<String, Value> = BTreeMap::new();
         for ((_, name), row) in rows {
             let Some(Value::Object(sum)) = sums.get_mut(&name) else {
@@ -293,7 +296,7 @@ mod tests {
     use super::*;
 
     fn page(query: &str, servers: &[&[(u64, &'static str)]]) -> Value {
-        let wanted = Wanted::read(&Query::parse(query)).expect("a valid query");
+        let wanted = ListQuery::read(&Query::parse(query)).expect("a valid query");
         let part = |rows: &&[(u64, &'static str)]| {
             let rows = rows
                 .iter()
@@ -346,8 +349,12 @@ mod tests {
             ("orders..", false),
         ] {
             let query = Query::parse(&format!("of=streams&search={search}"));
-            let wanted = Wanted::read(&query).expect("a valid query");
-            assert_eq!(wanted.finds_subject(subjects.iter()), is_found, "{search}");
+            let wanted = ListQuery::read(&query).expect("a valid query");
+            assert_eq!(
+                wanted.matches_subject(subjects.iter()),
+                is_found,
+                "{search}"
+            );
         }
     }
 
@@ -358,7 +365,7 @@ mod tests {
             ("of=streams&sort=x", "sort must"),
             ("of=streams&offset=20000", "ends after"),
         ] {
-            let refusal = Wanted::read(&Query::parse(query)).expect_err("it is wrong");
+            let refusal = ListQuery::read(&Query::parse(query)).expect_err("it is wrong");
             assert!(
                 matches!(refusal, Refusal::Bad(text) if text.contains(cause)),
                 "{query}"

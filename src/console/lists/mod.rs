@@ -26,7 +26,7 @@ mod pairs;
 mod parts;
 mod peers;
 
-use listing::{List, Wanted};
+use listing::{List, ListQuery};
 use serde_json::json;
 use std::collections::BTreeMap;
 use trunkline_monitor::context::MonitorContext;
@@ -39,21 +39,21 @@ const NOT_FROM_A_CONSOLE: &str = "this request is for the consoles of other serv
     query with it: for monitoring, use requests such as $SYS.REQ.SERVER.PING.CONNZ";
 
 /// Whether the requested list reveals clients or their inboxes, as a consumer's details do.
-pub(super) fn names_clients(query: &Query) -> bool {
+pub(super) fn reveals_clients(query: &Query) -> bool {
     let of_clients = [
         List::Connections,
         List::ClientsOfConsumer,
         List::ConsumersOfClient,
         List::Failures,
     ];
-    Wanted::read(query).is_ok_and(|it| of_clients.contains(&it.list))
+    ListQuery::read(query).is_ok_and(|it| of_clients.contains(&it.list))
         || query.boolean("clients").unwrap_or(true)
         || query.boolean("detail").unwrap_or(true) && !query.text("consumer").is_empty()
 }
 
 /// Handles `/dashboard/list`.
 pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let wanted = Wanted::read(query)?;
+    let wanted = ListQuery::read(query)?;
     let of_peers = async {
         // Every server has the complete history, so there is no need to ask peers.
         if wanted.list == List::History {
@@ -67,7 +67,7 @@ pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Repl
     let offline = parts::offline(context, &wanted, query).await?;
     let mut page = wanted.merge([own?, offline].into_iter().chain(others), silent.len());
     page["silent_servers"] = json!(peers::names(context, &silent).await?);
-    parts::name_accounts(context, page["rows"].as_array_mut().into_iter().flatten());
+    parts::add_account_names(context, page["rows"].as_array_mut().into_iter().flatten());
     // Serializing plain data cannot fail.
     Ok(Reply::page(
         JSON,
@@ -89,8 +89,8 @@ pub async fn part(
         return Err(Refusal::Bad(NOT_FROM_A_CONSOLE.to_owned()));
     }
     let query = Query::parse(arguments.text("query"));
-    let mut part = parts::own(context, &Wanted::read(&query)?, &query).await?;
+    let mut part = parts::own(context, &ListQuery::read(&query)?, &query).await?;
     // The requesting server may not have loaded these accounts.
-    parts::name_accounts(context, part.rows.iter_mut().map(|(_, row)| row));
+    parts::add_account_names(context, part.rows.iter_mut().map(|(_, row)| row));
     Ok(Some(serde_json::to_vec(&part).unwrap_or_default()))
 }

@@ -1,7 +1,7 @@
 //! This server's links, aggregated per remote server, and the configured links that are down. The
 //! topology diagram is drawn from these *pairs*.
 
-use super::listing::{Part, Wanted};
+use super::listing::{ListQuery, Part};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use trunkline_shards::session::route::RouteRecord;
 
 /// The sort rank of a row. A truncated list loses healthy leaf nodes first.
 #[derive(Clone, Copy, Debug)]
-enum Place {
+enum SortRank {
     Backbone,
     Down,
     StrainedLeaf,
@@ -51,11 +51,11 @@ impl Pair<'_> {
         self.dropped += link.dropped;
     }
 
-    fn place(&self) -> Place {
+    fn place(&self) -> SortRank {
         match self.kind {
-            "leaf" if self.pending > 0 || self.dropped > 0 => Place::StrainedLeaf,
-            "leaf" => Place::Leaf,
-            _ => Place::Backbone,
+            "leaf" if self.pending > 0 || self.dropped > 0 => SortRank::StrainedLeaf,
+            "leaf" => SortRank::Leaf,
+            _ => SortRank::Backbone,
         }
     }
 }
@@ -80,7 +80,7 @@ pub(super) async fn all_links(context: &MonitorContext) -> Result<Vec<RouteRecor
 
 /// Each row includes this server's clock as `at_ms`, so that rates can be computed from two
 /// responses.
-pub(super) async fn part(context: &MonitorContext, wanted: &Wanted) -> Result<Part, Refusal> {
+pub(super) async fn part(context: &MonitorContext, wanted: &ListQuery) -> Result<Part, Refusal> {
     let links = all_links(context).await?;
     let at_ms = context.clock().nanos() / 1_000_000;
     let mut pairs: BTreeMap<[&str; 3], Pair<'_>> = BTreeMap::new();
@@ -101,9 +101,9 @@ pub(super) async fn part(context: &MonitorContext, wanted: &Wanted) -> Result<Pa
         .iter()
         .map(|(names, pair)| (pair.place(), names.join(" "), json!(pair)));
     let down = down(context).into_iter().enumerate();
-    let down = down.map(|(index, row)| (Place::Down, format!("{index:06}"), row));
+    let down = down.map(|(index, row)| (SortRank::Down, format!("{index:06}"), row));
     let info = &context.server_state.info;
-    let all: Vec<(Place, String, Value)> = up
+    let all: Vec<(SortRank, String, Value)> = up
         .chain(down)
         .map(|(place, key, row)| (place, format!("{key} {}", info.server_id), row))
         .collect();

@@ -3,7 +3,7 @@
 //! `acc`, `stream`, `consumer` and `server` filter rows by exact name. With `detail`, the row of a
 //! stream or consumer includes its complete, current state and configuration.
 
-use super::listing::{List, Part, Wanted, largest_first};
+use super::listing::{List, ListQuery, Part, largest_first};
 use super::{accounts, copies, failures, flow, history as events, pairs};
 use crate::summaries::edges::Link;
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use trunkline_monitor::pages::connz;
 use trunkline_monitor::pages::gatewayz::cluster_of;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Refusal;
-use trunkline_monitor::troubles::census::{self, Census, Urgency};
+use trunkline_monitor::troubles::census::{self, Census, Freshness};
 use trunkline_monitor::troubles::history::{self, Sample};
 use trunkline_monitor::troubles::link_rules::{of_stalled, of_stranded};
 use trunkline_monitor::troubles::rules::{self, Level, Trouble};
@@ -25,14 +25,14 @@ use trunkline_shards::shard::survey::Inboxes;
 
 /// With `varied`, the number of alerts of each kind that sort first. This many are enough for the
 /// console to fold them into an expandable row.
-const ALIKE_FIRST: usize = 4;
+const FOLD_THRESHOLD: usize = 4;
 
 pub(super) async fn own(
     context: &MonitorContext,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
 ) -> Result<Part, Refusal> {
-    if !chooses(query, "server", &context.server_state.info.server_name) {
+    if !matches_filter(query, "server", &context.server_state.info.server_name) {
         return Ok(Part::default());
     }
     match wanted.list {
@@ -47,9 +47,9 @@ pub(super) async fn own(
         _ => {}
     }
     let urgency = if query.boolean("fresh")? {
-        Urgency::Fresh
+        Freshness::Fresh
     } else {
-        Urgency::Usual
+        Freshness::Usual
     };
     let census = census::take(context, urgency).await?;
     let mut part = match wanted.list {
@@ -75,7 +75,7 @@ pub(super) async fn own(
 /// that received the request adds them.
 pub(super) async fn offline(
     context: &MonitorContext,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
 ) -> Result<Part, Refusal> {
     if !matches!(wanted.list, List::Streams | List::Stores) || !query.text("server").is_empty() {
@@ -88,13 +88,13 @@ pub(super) async fn offline(
     let keyed: Vec<(String, &StrandedReport)> = keyed.collect();
     let rows = keyed.iter().filter(|(key, one)| {
         let text = format!("{key} {}", one.subjects.join(" ")).to_lowercase();
-        chooses(query, "acc", &one.account)
-            && chooses(query, "stream", &one.stream)
+        matches_filter(query, "acc", &one.account)
+            && matches_filter(query, "stream", &one.stream)
             && (wanted.list == List::Streams || census::is_store(&one.stream))
-            && (wanted.finds(&text) || wanted.finds_subject(one.subjects.iter()))
+            && (wanted.matches_search(&text) || wanted.matches_subject(one.subjects.iter()))
     });
     let figure = |one| match wanted.sort {
-        "trouble" => by_trouble(Some(&of_stranded(one)), 0),
+        "trouble" => severity_key(Some(&of_stranded(one)), 0),
         _ => 0,
     };
     let rows = rows.map(|(key, one)| (largest_first(figure(one)), &**key, *one));
@@ -115,7 +115,7 @@ pub(super) async fn offline(
 
 /// Adds `account_name` from the account's JWT to each row. In operator mode, `account` is only a
 /// public key.
-pub(super) fn name_accounts<'a>(
+pub(super) fn add_account_names<'a>(
     context: &MonitorContext,
     rows: impl Iterator<Item = &'a mut Value>,
 ) {
@@ -137,12 +137,12 @@ fn inboxes(query: &Query) -> impl Iterator<Item = &[u8]> + Clone {
 }
 
 /// Whether the filter `argument` is absent or equals `name`.
-pub(super) fn chooses(query: &Query, argument: &str, name: &str) -> bool {
+pub(super) fn matches_filter(query: &Query, argument: &str, name: &str) -> bool {
     ["", name].contains(&query.text(argument))
 }
 
 /// A sort value that ranks by alert severity first, and then by `size`.
-pub(super) fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
+pub(super) fn severity_key(trouble: Option<&Trouble>, size: u64) -> u64 {
     let rank = match trouble.map(|trouble| trouble.level) {
         Some(Level::Critical) => 2,
         Some(Level::Warning) => 1,
@@ -154,7 +154,7 @@ pub(super) fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
 /// Lists alerts. `of_servers` omits those of streams and consumers. `grouped` omits those caused by
 /// a missing server, and `cause` selects exactly those by the server's name. `varied` moves the
 /// first few of each kind to the front, so that many alerts of one kind do not hide the others.
-fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Part, Refusal> {
+fn troubles(mut all: Vec<Trouble>, wanted: &ListQuery, query: &Query) -> Result<Part, Refusal> {
     if query.boolean("of_servers")? {
         all.retain(|one| one.stream.is_empty());
     }
@@ -165,13 +165,13 @@ fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Par
     let found = all
         .iter()
         .zip(&keys)
-        .filter(|(_, key)| wanted.finds(&key.to_lowercase()));
+        .filter(|(_, key)| wanted.matches_search(&key.to_lowercase()));
     let is_varied = query.boolean("varied")?;
     let mut alike: HashMap<_, usize> = HashMap::new();
     let rows = found.map(|(one, key)| {
         let count = alike.entry(one.group()).or_default();
         *count += 1;
-        let is_further = is_varied && *count > ALIKE_FIRST;
+        let is_further = is_varied && *count > FOLD_THRESHOLD;
         (u64::from(is_further) << 8 | one.level as u64, &**key, one)
     });
     Ok(wanted.part(rows, |one| json!(one)))
@@ -182,7 +182,7 @@ fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Par
 async fn streams(
     context: &MonitorContext,
     census: &Census,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
 ) -> Result<Part, Refusal> {
     let own = &context.server_state.info.server_name;
@@ -190,13 +190,14 @@ async fn streams(
     let stalled = |one: &census::Stream| of_stalled(one, own, stuck_for?);
     let rows = census.streams.iter().filter(|row| {
         let one = &row.shown;
-        let is_chosen = chooses(query, "acc", &one.account) && chooses(query, "stream", &one.name);
+        let is_chosen = matches_filter(query, "acc", &one.account)
+            && matches_filter(query, "stream", &one.name);
         is_chosen
             && (wanted.list == List::Streams || one.is_store())
-            && (wanted.finds(&row.text) || wanted.finds_subject(one.subjects()))
+            && (wanted.matches_search(&row.text) || wanted.matches_subject(one.subjects()))
     });
     let figure = |one: &census::Stream| match wanted.sort {
-        "trouble" => by_trouble(stalled(one).as_ref().or(one.trouble.as_ref()), one.bytes),
+        "trouble" => severity_key(stalled(one).as_ref().or(one.trouble.as_ref()), one.bytes),
         "messages" => one.messages,
         "bytes" => one.bytes,
         "full" => one.full.map_or(0, |full| full + 1),
@@ -215,16 +216,16 @@ async fn streams(
     }))
 }
 
-fn letters(census: &Census, wanted: &Wanted, query: &Query) -> Part {
+fn letters(census: &Census, wanted: &ListQuery, query: &Query) -> Part {
     let all = census.letters.iter().filter(|one| {
-        chooses(query, "acc", &one.account) && chooses(query, "subject", &one.subject)
+        matches_filter(query, "acc", &one.account) && matches_filter(query, "subject", &one.subject)
     });
     let keyed: Vec<_> = all
         .map(|one| (format!("{} {}", one.subject, one.account), one))
         .collect();
     let rows = keyed
         .iter()
-        .filter(|(key, _)| wanted.finds(&key.to_lowercase()));
+        .filter(|(key, _)| wanted.matches_search(&key.to_lowercase()));
     let rows = rows.map(|(key, one)| (largest_first(one.stored.messages), &**key, one));
     wanted.part(rows, |one| json!(one))
 }
@@ -232,7 +233,7 @@ fn letters(census: &Census, wanted: &Wanted, query: &Query) -> Part {
 async fn consumers_of_client(
     context: &MonitorContext,
     census: &Census,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
 ) -> Result<Part, Refusal> {
     let Some((account, _)) = context.account_named(query.text("acc")) else {
@@ -253,7 +254,7 @@ async fn consumers_of_client(
 
 fn consumers<'a>(
     census: &'a Census,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
     is_meant: impl Fn(&'a census::Consumer) -> bool,
 ) -> Part {
@@ -267,14 +268,14 @@ fn consumers<'a>(
         ];
         let is_chosen = names
             .iter()
-            .all(|(argument, name)| chooses(query, argument, name));
+            .all(|(argument, name)| matches_filter(query, argument, name));
         is_chosen
             && is_meant(one)
             && (!wants_letters || one.dead_letter_subject.is_some())
-            && wanted.finds(&row.text)
+            && wanted.matches_search(&row.text)
     });
     let figure = |one: &census::Consumer| match wanted.sort {
-        "trouble" => by_trouble(one.trouble.as_ref(), one.lag()),
+        "trouble" => severity_key(one.trouble.as_ref(), one.lag()),
         "pending" => one.pending,
         "ack_pending" => one.ack_pending,
         "redelivered" => one.redelivered,
@@ -319,7 +320,7 @@ async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusa
 
 async fn connections(
     context: &MonitorContext,
-    wanted: &Wanted,
+    wanted: &ListQuery,
     query: &Query,
 ) -> Result<Part, Refusal> {
     let server = &context.server_state.info.server_name;
@@ -346,15 +347,19 @@ async fn connections(
 }
 
 /// Lists links. `kind`, `peer` and `cluster` select the links of one pair.
-async fn links(context: &MonitorContext, wanted: &Wanted, query: &Query) -> Result<Part, Refusal> {
+async fn links(
+    context: &MonitorContext,
+    wanted: &ListQuery,
+    query: &Query,
+) -> Result<Part, Refusal> {
     let own = &context.server_state.info.server_name;
     let all = pairs::all_links(context).await?;
     let keyed: Vec<_> = all
         .iter()
         .filter(|link| {
-            chooses(query, "kind", pairs::kind_of(link))
-                && chooses(query, "peer", &link.facts.server_name)
-                && chooses(query, "cluster", cluster_of(link))
+            matches_filter(query, "kind", pairs::kind_of(link))
+                && matches_filter(query, "peer", &link.facts.server_name)
+                && matches_filter(query, "cluster", cluster_of(link))
         })
         .map(|link| {
             let facts = &link.facts;
@@ -366,7 +371,7 @@ async fn links(context: &MonitorContext, wanted: &Wanted, query: &Query) -> Resu
         .collect();
     let rows = keyed
         .iter()
-        .filter(|(key, _)| wanted.finds(&key.to_lowercase()))
+        .filter(|(key, _)| wanted.matches_search(&key.to_lowercase()))
         .map(|(key, link)| {
             let figure = match wanted.sort {
                 "pending" => link.pending as u64,
@@ -390,7 +395,7 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal
     let seconds = query.unsigned("history")?;
     // Record the current servers, so that one shown on a page is reported as missing even if it
     // leaves right away.
-    history::note_servers(context).await?;
+    history::record_servers(context).await?;
     let now = Sample::new(context, &context.surveyor.counts().await?);
     let totals = context.surveyor.scan().await?.stream_totals().await?;
     let samples: Vec<Sample> = context

@@ -10,17 +10,17 @@ use tokio::sync::Semaphore;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Refusal;
-use trunkline_net::conversation::{Conversation, Heard};
+use trunkline_net::conversation::{ClientEvent, LocalClient};
 
 pub const SUBJECT: &str = "$SYS.REQ.SERVER.PING.CONSOLE";
 
 /// Maximum number of concurrent requests to peers. Each holds a connection to a shard.
-const ASKING_MAX: usize = 16;
-static ASKING: Semaphore = Semaphore::const_new(ASKING_MAX);
+const PEER_QUERIES_MAX: usize = 16;
+static ASKING: Semaphore = Semaphore::const_new(PEER_QUERIES_MAX);
 
 /// How long to wait for the peers. nats-server never responds, so in a mixed cluster every page
 /// takes this long.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
 struct Answer {
@@ -41,7 +41,7 @@ pub(super) async fn ask(context: &MonitorContext, query: &Query) -> (Vec<Part>, 
     if others > 0 && !state.options.no_system_account {
         // Ignore the error: the page lists the servers whose parts are missing, whatever the cause.
         let _ =
-            tokio::time::timeout(ANSWER_WITHIN, gather(context, query, others, &mut parts)).await;
+            tokio::time::timeout(PEER_TIMEOUT, gather(context, query, others, &mut parts)).await;
     }
     let mut silent = state.mesh.server_ids.clone();
     silent.retain(|id| !parts.contains_key(id));
@@ -70,7 +70,7 @@ async fn gather(
     let state = &context.server_state;
     let _permit = ASKING.acquire().await;
     let mut conversation =
-        Conversation::internal(&state.bells, state.options.system_account).await?;
+        LocalClient::internal(&state.bells, state.options.system_account).await?;
     let inbox = format!(
         "$SYS._CONSOLE.{}.{}",
         state.info.server_id,
@@ -83,10 +83,10 @@ async fn gather(
         "asker": state.info.server_id,
         "query": query.encoded(),
     });
-    conversation.request_later(SUBJECT, &inbox, b"", request.to_string().as_bytes());
+    conversation.queue_request(SUBJECT, &inbox, b"", request.to_string().as_bytes());
     let mut answers = 0;
     while answers < others {
-        if let Heard::Message(message) = conversation.hear().await? {
+        if let ClientEvent::Message(message) = conversation.hear().await? {
             let answer = serde_json::from_slice::<Answer>(&message.body).ok();
             parts.extend(answer.and_then(|answer| Some((answer.server.id, answer.data?))));
             answers += 1;

@@ -8,7 +8,7 @@ use super::awaited::AwaitedAnswers;
 use super::offers::{self, Offers};
 use super::outcome::Outcome;
 use super::round::RoundContext;
-use crate::catalog::Draft;
+use crate::catalog::CatalogChangeSet;
 use crate::left_out;
 use trunkline_api::errors::{self, ApiError};
 use trunkline_api::patterns::Comparison;
@@ -63,7 +63,7 @@ pub(super) fn handle_offer(
     offers: &mut Offers,
     awaited: &AwaitedAnswers,
     round: &mut RoundContext<'_>,
-    draft: &Draft,
+    draft: &CatalogChangeSet,
 ) -> Option<Assignment> {
     let name = stream.name();
     let account = &stream.account;
@@ -117,7 +117,7 @@ pub(super) fn decide(
     account: &str,
     call: &Call<'_>,
     round: &RoundContext<'_>,
-    draft: &mut Draft,
+    draft: &mut CatalogChangeSet,
 ) -> Result<Outcome, ApiError> {
     let own = round.view.found.declined();
     let key = left_out::key_of(account, call.stream);

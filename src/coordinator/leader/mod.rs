@@ -52,7 +52,7 @@ mod tests;
 
 pub(super) use round::ClusterView;
 
-use super::catalog::Draft;
+use super::catalog::CatalogChangeSet;
 use super::catalog_replica::CatalogReplica;
 use super::context::Context;
 use super::decision_queue::DecisionQueue;
@@ -198,7 +198,7 @@ impl Leader {
         context: &mut Context,
         network: &mut dyn Network,
     ) {
-        let mut draft = Draft::default();
+        let mut draft = CatalogChangeSet::default();
         let mut outcomes = Vec::new();
         let now = context.time.now;
         let is_established = own.is_established();

@@ -33,7 +33,7 @@ pub(super) struct Candidate<'a> {
 
 /// Placement constraints, from the request and from the server configuration.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules<'a> {
+pub(super) struct PlacementRules<'a> {
     /// The first of these clusters with enough space gets the stream, unless its placement names a
     /// cluster.
     pub(super) clusters: &'a [&'a str],
@@ -74,7 +74,7 @@ pub(super) fn unmet_tags<'t>(
     })
 }
 
-impl<'a> Rules<'a> {
+impl<'a> PlacementRules<'a> {
     /// The prefix of the tags in which the stream's servers must differ.
     fn unique_prefix(&self, config: &StreamConfig) -> Option<&'a str> {
         // A placement that names such a tag explicitly asks for the servers that share it.
@@ -106,7 +106,7 @@ impl Candidate<'_> {
         &self,
         config: &StreamConfig,
         mut others: impl Iterator<Item = &'o Candidate<'o>>,
-        rules: &Rules<'_>,
+        rules: &PlacementRules<'_>,
     ) -> bool {
         let is_unique = |prefix| {
             let own = self.unique_tag(prefix);
@@ -118,7 +118,7 @@ impl Candidate<'_> {
             && rules.unique_prefix(config).is_none_or(is_unique)
     }
 
-    fn is_crowded(&self, rules: &Rules<'_>) -> bool {
+    fn is_crowded(&self, rules: &PlacementRules<'_>) -> bool {
         (1..=self.load.replicated).contains(&rules.replicated_max)
     }
 
@@ -129,14 +129,14 @@ impl Candidate<'_> {
 
     /// Whether this server has space for the stream's reservation, and for the stream's existing
     /// messages.
-    fn has_room(&self, config: &StreamConfig, rules: &Rules<'_>) -> bool {
+    fn has_room(&self, config: &StreamConfig, rules: &PlacementRules<'_>) -> bool {
         let kind = storage_index(config.storage);
         self.free(config) >= reservation(config).max(1)
             && self.capacity[kind].saturating_sub(self.claimed[kind]) >= rules.bytes
     }
 
     /// How full this server would be with the stream.
-    fn fill_percent(&self, config: &StreamConfig, rules: &Rules<'_>) -> u64 {
+    fn fill_percent(&self, config: &StreamConfig, rules: &PlacementRules<'_>) -> u64 {
         let kind = storage_index(config.storage);
         let bytes = self.claimed[kind].saturating_add(rules.bytes.max(reservation(config)));
         let percent = u128::from(bytes) * 100 / u128::from(self.capacity[kind].max(1));
@@ -169,7 +169,7 @@ pub(super) fn choose(
     count: usize,
     kept: &[Peer],
     candidates: &[Candidate<'_>],
-    rules: &Rules<'_>,
+    rules: &PlacementRules<'_>,
 ) -> Result<Vec<Peer>, ApiError> {
     let named = config.placement.as_ref().map(|it| it.cluster.as_str());
     let named = named.filter(|name| !name.is_empty());
@@ -208,7 +208,7 @@ fn sort_by_preference(
     servers: &mut Vec<&Candidate<'_>>,
     config: &StreamConfig,
     count: usize,
-    rules: &Rules<'_>,
+    rules: &PlacementRules<'_>,
 ) {
     let kind = storage_index(config.storage);
     let scales = Scale::of_all(&Vec::from_iter(servers.iter().map(|it| it.capacity[kind])));
@@ -238,7 +238,7 @@ fn choose_among<'a>(
     count: usize,
     kept: &[Peer],
     candidates: &[Candidate<'_>],
-    rules: &Rules<'_>,
+    rules: &PlacementRules<'_>,
     reasons: &mut Reasons<'a>,
 ) -> Option<Vec<Peer>> {
     let prefix = rules.unique_prefix(config);

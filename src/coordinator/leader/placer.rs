@@ -4,7 +4,7 @@
 //! This only changes the set of desired servers. The stream's leader does the rest, after the
 //! response is sent.
 
-use super::placement::{self, Candidate, Rules, unmet_tags};
+use super::placement::{self, Candidate, PlacementRules, unmet_tags};
 use crate::catalog::Catalog;
 use crate::context::Context;
 use crate::detector::FailureDetector;
@@ -28,17 +28,17 @@ pub(super) struct Placer<'a> {
 /// Byte counts for a server: its memory store, its file store, its indexes, and its streams and
 /// consumers.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Room([u64; 4]);
+pub(super) struct PlacementCapacity([u64; 4]);
 
-impl Room {
-    pub(super) fn has(self, claim: Room) -> bool {
+impl PlacementCapacity {
+    pub(super) fn has(self, claim: PlacementCapacity) -> bool {
         self.0
             .iter()
             .zip(claim.0)
             .all(|(own, needed)| *own >= needed)
     }
 
-    pub(super) fn take(&mut self, claim: Room) {
+    pub(super) fn take(&mut self, claim: PlacementCapacity) {
         for (own, needed) in self.0.iter_mut().zip(claim.0) {
             *own = own.saturating_sub(needed);
         }
@@ -54,7 +54,7 @@ impl Placer<'_> {
             .iter()
             .filter(|(peer, it)| it.dismissed.is_none() && !excluded.contains(peer));
         let all = admitted.filter_map(|(peer, _)| {
-            let heard = self.detector.last_beat(*peer);
+            let heard = self.detector.last_heartbeat(*peer);
             Some(Candidate {
                 peer: *peer,
                 presence: self.context.known_peers.servers.get(peer)?,
@@ -85,7 +85,7 @@ impl Placer<'_> {
         clusters: &[&str],
     ) -> Result<Vec<Peer>, ApiError> {
         let count = usize::try_from(config.num_replicas).unwrap_or(1);
-        let rules = Rules {
+        let rules = PlacementRules {
             takes_offline: true,
             bytes,
             ..self.rules(clusters)
@@ -103,7 +103,7 @@ impl Placer<'_> {
         excluded: &[Peer],
         clusters: &[&str],
     ) -> Result<Vec<Peer>, ApiError> {
-        let rules = Rules {
+        let rules = PlacementRules {
             bytes,
             ..self.rules(clusters)
         };
@@ -133,8 +133,8 @@ impl Placer<'_> {
         error
     }
 
-    pub(super) fn rules<'a>(&'a self, clusters: &'a [&'a str]) -> Rules<'a> {
-        Rules {
+    pub(super) fn rules<'a>(&'a self, clusters: &'a [&'a str]) -> PlacementRules<'a> {
+        PlacementRules {
             clusters,
             unique_tag: &self.context.setup.unique_tag,
             replicated_max: self.context.setup.max_ha_assets,
@@ -270,13 +270,13 @@ impl Placer<'_> {
     }
 
     /// The bytes that rebalancing may still move to a server.
-    pub(super) fn room_of(&self, server: &Candidate<'_>) -> Room {
-        let [index, assets] = match self.detector.last_beat(server.peer) {
+    pub(super) fn room_of(&self, server: &Candidate<'_>) -> PlacementCapacity {
+        let [index, assets] = match self.detector.last_heartbeat(server.peer) {
             Some(beat) => beat.spare_memory,
             None => self.context.setup.server.capacity.spare_memory(),
         };
         let [in_memory, in_files] = server.capacity.map(|it| it / 5 * 4);
-        let mut room = Room([in_memory, in_files, index, assets]);
+        let mut room = PlacementCapacity([in_memory, in_files, index, assets]);
         let streams = self.catalog.streams.values();
         for stream in streams.filter(|it| it.is_active_on(server.peer)) {
             let mut claim = self.claim_of(stream);
@@ -295,12 +295,12 @@ impl Placer<'_> {
 
     /// The bytes that one replica of a stream needs. A stream counts with the larger of its size
     /// and its reservation.
-    pub(super) fn claim_of(&self, stream: &Assignment) -> Room {
+    pub(super) fn claim_of(&self, stream: &Assignment) -> PlacementCapacity {
         let (figures, _) = self.usage.of(stream.number).unwrap_or_default();
         let mut claim = [0, 0, figures.memory[0], figures.memory[1]];
         claim[storage_index(stream.config.storage)] =
             figures.bytes.max(reservation(&stream.config)).max(1);
-        Room(claim)
+        PlacementCapacity(claim)
     }
 
     /// Returns the stream with its replica moved from `from` to `to`, if `to` has space and the

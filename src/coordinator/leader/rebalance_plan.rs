@@ -5,7 +5,7 @@
 
 use super::evening::{Item, even_out, fair_levels, spread};
 use super::placement::Candidate;
-use super::placer::{Placer, Room};
+use super::placer::{PlacementCapacity, Placer};
 use super::scale::Scale;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ pub(super) struct Plan {
     /// Replica moves come before leader moves.
     pub(super) steps: Vec<Step>,
     /// What each server holds now, and after the steps.
-    pub(super) servers: Vec<(Peer, [Held; 2])>,
+    pub(super) servers: Vec<(Peer, [ServerLoad; 2])>,
     /// The servers whose bytes remain more than [`UNEVEN_PERCENT`] from the mean after the steps.
     pub(super) uneven: BTreeSet<Peer>,
 }
@@ -26,7 +26,7 @@ pub(super) struct Plan {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     pub(super) number: u64,
-    pub(super) what: What,
+    pub(super) what: MoveKind,
     pub(super) from: Peer,
     pub(super) to: Peer,
     pub(super) bytes: u64,
@@ -34,13 +34,13 @@ pub(super) struct Step {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum What {
+pub(super) enum MoveKind {
     Replica,
     Leader,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Held {
+pub(super) struct ServerLoad {
     /// Bytes in memory and in files.
     pub(super) bytes: [u64; 2],
     /// The number of replicated streams that the server leads.
@@ -48,7 +48,7 @@ pub(super) struct Held {
 }
 
 /// Returns whether a stream's replica or leadership was recently moved to the given server.
-pub(super) type IsRecent<'a> = &'a dyn Fn(u64, What, Peer) -> bool;
+pub(super) type IsRecent<'a> = &'a dyn Fn(u64, MoveKind, Peer) -> bool;
 
 /// A server that is further than this from its cluster's mean is *uneven*.
 pub(super) const UNEVEN_PERCENT: u64 = 15;
@@ -65,9 +65,9 @@ struct Planning<'a> {
     placer: &'a Placer<'a>,
     servers: Vec<Candidate<'a>>,
     streams: Vec<Planned<'a>>,
-    held: Vec<Held>,
+    held: Vec<ServerLoad>,
     /// Space that a departing replica frees only counts in the next plan.
-    room: Vec<Room>,
+    room: Vec<PlacementCapacity>,
     is_recent: IsRecent<'a>,
     percent: u64,
 }
@@ -97,7 +97,10 @@ impl Plan {
             planning.move_replicas(0, &mut plan);
             planning.move_replicas(1, &mut plan);
             planning.move_leaders(&mut plan.steps);
-            let held = before.into_iter().zip(planning.held).map(<[Held; 2]>::from);
+            let held = before
+                .into_iter()
+                .zip(planning.held)
+                .map(<[ServerLoad; 2]>::from);
             plan.servers
                 .extend(planning.servers.iter().map(|it| it.peer).zip(held));
         }
@@ -133,7 +136,7 @@ impl<'a> Planning<'a> {
         });
         let streams: Vec<_> = streams.filter(|it| !it.places.is_empty()).collect();
 
-        let mut held = vec![Held::default(); servers.len()];
+        let mut held = vec![ServerLoad::default(); servers.len()];
         for one in &streams {
             for place in &one.places {
                 held[*place].bytes[one.kind()] += one.bytes;
@@ -154,7 +157,7 @@ impl<'a> Planning<'a> {
     }
 
     /// A replica that is being moved counts for its old server.
-    fn held_now(&self) -> Vec<Held> {
+    fn held_now(&self) -> Vec<ServerLoad> {
         let mut held = self.held.clone();
         for one in &self.streams {
             let Some((before, _)) = &one.stream.origin else {
@@ -178,7 +181,7 @@ impl<'a> Planning<'a> {
                 let weight = one.bytes + REPLICA_BYTES;
                 loads[server] += weight;
                 counts[server] += 1;
-                if self.may_leave(one, What::Replica, server) {
+                if self.may_leave(one, MoveKind::Replica, server) {
                     items.push(Item { id, server, weight });
                 }
             }
@@ -223,13 +226,13 @@ impl<'a> Planning<'a> {
         let claim = self.placer.claim_of(one.stream);
         if one.places.contains(&to)
             || !self.room[to].has(claim)
-            || !self.may_come(one, What::Replica, to)
+            || !self.may_come(one, MoveKind::Replica, to)
             || !self.servers[to].can_join(config, others, &self.placer.rules(&[]))
         {
             return None;
         }
 
-        let step = self.step(one, What::Replica, from, to);
+        let step = self.step(one, MoveKind::Replica, from, to);
         self.room[to].take(claim);
         self.held[from].bytes[kind] -= one.bytes;
         self.held[to].bytes[kind] += one.bytes;
@@ -251,7 +254,7 @@ impl<'a> Planning<'a> {
         let items = self.streams.iter().enumerate().filter_map(|(id, one)| {
             let server = one.counted_leader()?;
             let weight = 1;
-            self.may_leave(one, What::Leader, server)
+            self.may_leave(one, MoveKind::Leader, server)
                 .then_some(Item { id, server, weight })
         });
         let items: Vec<Item> = items.collect();
@@ -264,9 +267,9 @@ impl<'a> Planning<'a> {
             limits,
             |item, to| {
                 let one = &self.streams[item.id];
-                let suits = one.places.contains(&to) && self.may_come(one, What::Leader, to);
+                let suits = one.places.contains(&to) && self.may_come(one, MoveKind::Leader, to);
                 if suits {
-                    steps.push(self.step(one, What::Leader, item.server, to));
+                    steps.push(self.step(one, MoveKind::Leader, item.server, to));
                     self.move_lead(item.id, to);
                 }
                 suits
@@ -283,7 +286,7 @@ impl<'a> Planning<'a> {
         self.held[to].leaders += 1;
     }
 
-    fn may_leave(&self, one: &Planned<'_>, what: What, from: usize) -> bool {
+    fn may_leave(&self, one: &Planned<'_>, what: MoveKind, from: usize) -> bool {
         let is_whole = one.places.len() == one.stream.replicas();
         is_whole
             && one.leader.is_some()
@@ -291,18 +294,22 @@ impl<'a> Planning<'a> {
             && !(self.is_recent)(one.stream.number, what, self.servers[from].peer)
     }
 
-    fn may_come(&self, one: &Planned<'_>, what: What, to: usize) -> bool {
+    fn may_come(&self, one: &Planned<'_>, what: MoveKind, to: usize) -> bool {
         let server = &self.servers[to];
         server.is_ready() && !(self.is_recent)(one.stream.number, what, server.peer)
     }
 
-    fn step(&self, one: &Planned<'_>, what: What, from: usize, to: usize) -> Step {
+    fn step(&self, one: &Planned<'_>, what: MoveKind, from: usize, to: usize) -> Step {
         Step {
             number: one.stream.number,
             what,
             from: self.servers[from].peer,
             to: self.servers[to].peer,
-            bytes: if what == What::Replica { one.bytes } else { 0 },
+            bytes: if what == MoveKind::Replica {
+                one.bytes
+            } else {
+                0
+            },
         }
     }
 }

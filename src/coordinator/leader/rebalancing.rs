@@ -10,9 +10,11 @@
 //! - A stuck move delays the others only for a limited time, and its target server gets no more
 //!   moves.
 
-use super::rebalance_plan::{Held, Plan, STEPS_MAX, Step, UNEVEN_PERCENT, What, is_movable};
+use super::rebalance_plan::{
+    MoveKind, Plan, STEPS_MAX, ServerLoad, Step, UNEVEN_PERCENT, is_movable,
+};
 use super::round::RoundContext;
-use crate::catalog::Draft;
+use crate::catalog::CatalogChangeSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -31,7 +33,7 @@ pub(crate) struct Rebalancing {
     /// Whether the last check found the servers unbalanced.
     was_uneven: bool,
     /// When a stream's replica or leadership was moved to a server.
-    sent: BTreeMap<(u64, What, Peer), Now>,
+    sent: BTreeMap<(u64, MoveKind, Peer), Now>,
     /// Leadership transfers that the coordinator has yet to send to the streams' leaders.
     pub(crate) handovers: Vec<(Peer, u64, Peer)>,
 }
@@ -105,7 +107,7 @@ struct ShownStream {
 struct ShownStep {
     #[serde(flatten)]
     stream: ShownStream,
-    kind: What,
+    kind: MoveKind,
     from: String,
     to: String,
     bytes: u64,
@@ -129,7 +131,7 @@ const PLAN_REST: Duration = Duration::from_secs(1);
 
 impl Rebalancing {
     /// Adds the steps that are due to an otherwise empty round.
-    pub(super) fn draft(&mut self, round: &mut RoundContext<'_>, draft: &mut Draft) {
+    pub(super) fn draft(&mut self, round: &mut RoundContext<'_>, draft: &mut CatalogChangeSet) {
         let setup = &round.context.setup;
         let now = round.context.time.now;
         let look_every = setup.peer_timeout * 5 / 2;
@@ -177,12 +179,12 @@ impl Rebalancing {
         };
 
         let peers = &round.context.known_peers;
-        let held = |it: Held| ShownHeld {
+        let held = |it: ServerLoad| ShownHeld {
             memory: it.bytes[0],
             storage: it.bytes[1],
             leaders: it.leaders,
         };
-        let server = |(peer, [now, planned]): &(Peer, [Held; 2])| ShownServer {
+        let server = |(peer, [now, planned]): &(Peer, [ServerLoad; 2])| ShownServer {
             name: peers.name(*peer),
             cluster: peers.cluster_of(&[*peer]).to_owned(),
             now: held(*now),
@@ -251,7 +253,7 @@ impl Rebalancing {
         }
     }
 
-    fn go_on(&mut self, round: &mut RoundContext<'_>, draft: &mut Draft) {
+    fn go_on(&mut self, round: &mut RoundContext<'_>, draft: &mut CatalogChangeSet) {
         let run = self.run.as_mut().expect("it runs");
         let now = round.context.time.now;
         let streams = &round.catalog.streams;
@@ -288,7 +290,7 @@ impl Rebalancing {
             // A configuration reload may change the rate during a run.
             let rate = round.context.setup.rebalance_rate.max(1);
             let is_early = |(at, bytes)| now.since(at) < Duration::from_millis(bytes * 1000 / rate);
-            if run.steps[place].what == What::Replica && run.last_move.is_some_and(is_early) {
+            if run.steps[place].what == MoveKind::Replica && run.last_move.is_some_and(is_early) {
                 return;
             }
             let step = run.steps.remove(place).expect("it was found");
@@ -296,7 +298,7 @@ impl Rebalancing {
             let Some(stream) = streams.get(&step.number).filter(|it| is_movable(it)) else {
                 continue;
             };
-            if step.what == What::Leader {
+            if step.what == MoveKind::Leader {
                 self.handovers.push((step.from, step.number, step.to));
                 self.next_at = Some(now.after(HANDOVER_REST));
                 run.leaders += 1;
@@ -318,8 +320,8 @@ impl Rebalancing {
         }
 
         let mut steps = self.plan(round, END_PERCENT).steps;
-        if steps.iter().any(|it| it.what == What::Replica) {
-            steps.retain(|it| it.what == What::Replica);
+        if steps.iter().any(|it| it.what == MoveKind::Replica) {
+            steps.retain(|it| it.what == MoveKind::Replica);
         }
         if steps.is_empty() {
             let how = match unsettled(round).next() {

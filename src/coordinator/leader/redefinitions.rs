@@ -2,7 +2,7 @@
 //!
 //! Invariant: `bytes` is the total size of the pending messages.
 
-use crate::catalog::{Catalog, Draft};
+use crate::catalog::{Catalog, CatalogChangeSet};
 use crate::definitions;
 use crate::outbox::Outbox;
 use std::collections::BTreeMap;
@@ -34,7 +34,12 @@ impl Redefinitions {
     }
 
     /// Adds the pending changes to a round, and removes the definitions of deleted streams.
-    pub(super) fn draft(&mut self, catalog: &Catalog, draft: &mut Draft, outbox: &mut Outbox) {
+    pub(super) fn draft(
+        &mut self,
+        catalog: &Catalog,
+        draft: &mut CatalogChangeSet,
+        outbox: &mut Outbox,
+    ) {
         let Redefinitions { waiting, bytes } = std::mem::take(self);
         debug_assert_eq!(
             bytes,

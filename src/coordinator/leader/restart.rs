@@ -55,7 +55,7 @@ pub(super) enum Wait {
 }
 
 /// A stream, and the statuses reported by its leaderless replicas.
-pub(super) struct Situation<'a> {
+pub(super) struct RestartSituation<'a> {
     pub(super) stream: &'a Assignment,
     pub(super) heard: &'a BTreeMap<Peer, ReplicaStatus>,
     /// Returns whether a server has been down so briefly that even a lossless restart should wait
@@ -66,7 +66,7 @@ pub(super) struct Situation<'a> {
     pub(super) continues_without_majority: bool,
 }
 
-impl Situation<'_> {
+impl RestartSituation<'_> {
     pub(super) fn judge(&self) -> Verdict {
         let Some(newest) = self.newest() else {
             return Verdict::Wait(Wait::Election);
@@ -166,7 +166,8 @@ impl Situation<'_> {
         latest.map_or(self.stream.voters.len(), |it| it.voters().count())
     }
 
-    /// The voters that have responded, from the same list that [`Situation::voter_count`] counts.
+    /// The voters that have responded, from the same list that [`RestartSituation::voter_count`]
+    /// counts.
     fn present_voters(&self, newest: &ReplicaStatus) -> Vec<Peer> {
         let mut servers: Vec<Peer> = match member_lists(newest).next() {
             Some(members) => members.voting_replicas().collect(),

@@ -3,7 +3,7 @@
 //! Invariant: all catalog entries are applied, so a round sees the committed state.
 
 use super::placer::Placer;
-use crate::catalog::{Catalog, Draft};
+use crate::catalog::{Catalog, CatalogChangeSet};
 use crate::context::Context;
 use crate::detector::FailureDetector;
 use crate::found::FoundStreams;
@@ -66,7 +66,11 @@ impl RoundContext<'_> {
     }
 
     /// A stream, including the changes drafted so far in this round.
-    pub(super) fn drafted<'a>(&'a self, number: u64, draft: &'a Draft) -> Option<&'a Assignment> {
+    pub(super) fn drafted<'a>(
+        &'a self,
+        number: u64,
+        draft: &'a CatalogChangeSet,
+    ) -> Option<&'a Assignment> {
         draft
             .streams
             .get(&number)
@@ -92,7 +96,7 @@ impl RoundContext<'_> {
     pub(super) fn can_spread_sessions(&self) -> bool {
         let known = &self.context.known_peers;
         let can = |peer: Peer| {
-            let beat = self.view.detector.last_beat(peer);
+            let beat = self.view.detector.last_heartbeat(peer);
             peer == known.me || known.is_up(peer) && beat.is_some_and(|it| it.spreads_sessions)
         };
         let mut servers = self.catalog.servers.iter();
@@ -103,7 +107,7 @@ impl RoundContext<'_> {
     /// The name of a member whose last heartbeat came from a release without consistent reads.
     pub(super) fn server_without_consistent_reads(&self) -> Option<&str> {
         let lacks = |peer: Peer| {
-            let beat = self.view.detector.last_beat(peer);
+            let beat = self.view.detector.last_heartbeat(peer);
             beat.is_some_and(|it| !it.has_metadata_settings)
         };
         let mut servers = self.catalog.servers.iter();

@@ -1,7 +1,7 @@
 //! Updates the catalog as servers join and leave. *Control path.*
 
 use super::round::{CHANGES_A_ROUND, RoundContext};
-use crate::catalog::{Draft, ServerRecord};
+use crate::catalog::{CatalogChangeSet, ServerRecord};
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 
@@ -10,7 +10,7 @@ const SMALL_PLACEMENTS_MAX: usize = 16;
 const SMALL_BYTES: u64 = 64 << 10;
 
 /// Drafts the records of servers that have joined, returned, or changed their cluster.
-pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
+pub(super) fn admit(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
     let records = &round.catalog.servers;
     let group = round.group;
     let now = round.context.time.now;
@@ -62,7 +62,7 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
             let name = round
                 .view
                 .detector
-                .last_beat(member.peer)
+                .last_heartbeat(member.peer)
                 .map(|beat| beat.name.clone());
             let name = name.unwrap_or_else(|| round.context.known_peers.name(member.peer));
             draft
@@ -78,7 +78,7 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
 
 /// Moves streams off dismissed servers, and adds servers to under-replicated streams. A stream that
 /// is scaling down keeps the servers that are up.
-pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
+pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
     let catalog = &*round.catalog;
     let placer = round.placer();
     let record = |peer: &Peer| {

@@ -3,9 +3,9 @@
 //! Invariant: a stream has an entry only while it has a status, and a status is valid only for the
 //! revision and group that its replica knew.
 
-use super::restart::{Situation, Verdict, Wait};
+use super::restart::{RestartSituation, Verdict, Wait};
 use super::round::RoundContext;
-use crate::catalog::Draft;
+use crate::catalog::CatalogChangeSet;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_api::config::Storage;
@@ -76,7 +76,7 @@ impl ReplicaStatuses {
         from: Peer,
         status: ReplicaStatus,
         round: &mut RoundContext<'_>,
-        draft: &Draft,
+        draft: &CatalogChangeSet,
     ) -> Option<Assignment> {
         if status.has_leader {
             self.forget(status.number);
@@ -106,7 +106,7 @@ impl ReplicaStatuses {
             .absent_since
             .is_some_and(|it| it.after(ABSENT_WAIT) <= now);
         let mut silent = stream.active.iter().filter(|it| !heard.contains_key(it));
-        let situation = Situation {
+        let situation = RestartSituation {
             stream: &stream,
             heard: &heard,
             may_return: &|it| round.may_return(it),

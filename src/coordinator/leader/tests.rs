@@ -1,8 +1,8 @@
 //! Table-driven tests of the meta leader's pure decisions: placement, group restarts, and
 //! assignments.
 
-use super::placement::{Candidate, Rules, choose};
-use super::restart::{Situation, Verdict, Wait};
+use super::placement::{Candidate, PlacementRules, choose};
+use super::restart::{RestartSituation, Verdict, Wait};
 use crate::catalog::Load;
 use trunkline_api::config::{Placement, Storage, StreamConfig};
 use trunkline_api::errors::CLUSTER_NOT_AVAILABLE;
@@ -26,7 +26,7 @@ struct Placing {
     capacities: [u64; 4],
     stored: [u64; 4],
     config: StreamConfig,
-    rules: Rules<'static>,
+    rules: PlacementRules<'static>,
     count: usize,
     kept: Vec<Peer>,
 }
@@ -47,7 +47,7 @@ impl Placing {
             capacities: [1000; 4],
             stored: [0; 4],
             config: StreamConfig::default(),
-            rules: Rules {
+            rules: PlacementRules {
                 clusters: &["C", "D"],
                 unique_tag: "",
                 replicated_max: 0,
@@ -288,7 +288,7 @@ fn wiped(server: u64) -> (Peer, ReplicaStatus) {
 type Heard = [(Peer, ReplicaStatus)];
 
 /// The final verdict, after closing the group if that is the first step.
-fn outcome(stream: &Assignment, heard: &Heard, change: fn(&mut Situation<'_>)) -> Verdict {
+fn outcome(stream: &Assignment, heard: &Heard, change: fn(&mut RestartSituation<'_>)) -> Verdict {
     let closed = Assignment {
         phase: Phase::Restarting,
         closed_group: Some(stream.group),
@@ -307,8 +307,12 @@ fn judge(stream: &Assignment, heard: &Heard) -> Verdict {
     judge_with(stream, heard, |_| {})
 }
 
-fn judge_with(stream: &Assignment, heard: &Heard, change: fn(&mut Situation<'_>)) -> Verdict {
-    let mut situation = Situation {
+fn judge_with(
+    stream: &Assignment,
+    heard: &Heard,
+    change: fn(&mut RestartSituation<'_>),
+) -> Verdict {
+    let mut situation = RestartSituation {
         stream,
         heard: &heard.iter().cloned().collect(),
         may_return: &|_| false,
@@ -423,8 +427,9 @@ fn an_empty_majority_waits_for_an_operator_or_a_policy() {
         it.give_up(Peer(2));
         it.give_up(Peer(3));
     });
-    let continues =
-        |it: &mut Situation<'_>| (it.continues_without_majority, it.is_overdue) = (true, true);
+    let continues = |it: &mut RestartSituation<'_>| {
+        (it.continues_without_majority, it.is_overdue) = (true, true)
+    };
     let stream = ready(&[1, 2, 3]);
     assert_eq!(outcome(&stream, &heard, continues), found(1, 3, UNKNOWN));
     // The other two may be running in another network partition.
@@ -441,14 +446,14 @@ fn an_absent_replica_is_awaited_until_the_deadline() {
         judge(&stream, &heard),
         Verdict::Wait(Wait::Absent(peers(&[3])))
     );
-    let overdue = |it: &mut Situation<'_>| it.is_overdue = true;
+    let overdue = |it: &mut RestartSituation<'_>| it.is_overdue = true;
     assert_eq!(judge_with(&stream, &heard, overdue), Verdict::Close);
     assert_eq!(outcome(&stream, &heard, overdue), found(1, 3, UNKNOWN));
 }
 
 #[test]
 fn servers_of_two_member_lists_are_no_majority() {
-    let overdue = |it: &mut Situation<'_>| {
+    let overdue = |it: &mut RestartSituation<'_>| {
         it.is_overdue = true;
         it.continues_without_majority = true;
     };

@@ -9,7 +9,7 @@ use super::redefinitions::Redefinitions;
 use super::round::{CHANGES_A_ROUND, RoundContext};
 use super::statuses::ReplicaStatuses;
 use super::{adoption, servers};
-use crate::catalog::Draft;
+use crate::catalog::CatalogChangeSet;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -67,7 +67,7 @@ impl Upkeep {
         &mut self,
         awaited: &mut AwaitedAnswers,
         round: &mut RoundContext<'_>,
-        draft: &mut Draft,
+        draft: &mut CatalogChangeSet,
     ) {
         assert!(draft.is_empty(), "upkeep comes first in a round");
         servers::admit(round, draft);
@@ -97,7 +97,7 @@ impl Upkeep {
         update: StatusUpdate,
         awaited: &mut AwaitedAnswers,
         round: &mut RoundContext<'_>,
-        draft: &mut Draft,
+        draft: &mut CatalogChangeSet,
     ) {
         let new = match update {
             StatusUpdate::Report(report) => {
@@ -156,7 +156,7 @@ impl Upkeep {
 
     /// Gives up on founders that have failed. A stream that is still being created can be deleted,
     /// because no client knows of it yet.
-    fn watch_founders(&mut self, round: &RoundContext<'_>, draft: &mut Draft) {
+    fn watch_founders(&mut self, round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
         let catalog = &*round.catalog;
         let now = round.context.time.now;
         self.creating

@@ -5,7 +5,7 @@
 //! with a damaged catalog always count. Servers without a catalog count only with
 //! `on_lost_majority: continue`. The timers here only start the vote.
 
-use crate::beat::Beat;
+use crate::beat::Heartbeat;
 use crate::context::Context;
 use crate::detector::FailureDetector;
 use std::time::Duration;
@@ -135,7 +135,7 @@ impl LostMajority {
     }
 }
 
-fn state_in(beat: &Beat, voter: Member) -> Voter {
+fn state_in(beat: &Heartbeat, voter: Member) -> Voter {
     match beat.member {
         // Releases before 0.6 do not report their member id.
         None => Voter::Voting,

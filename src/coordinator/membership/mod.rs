@@ -64,8 +64,8 @@ use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::{InterestChange, InterestId};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::StreamDirectory;
-use trunkline_wal::{News, Replay};
-use vote::{Standing, Vote};
+use trunkline_wal::{MemberEvent, Replay};
+use vote::{CandidacyStatus, Vote};
 
 #[derive(Debug)]
 pub(super) struct Membership {
@@ -167,8 +167,8 @@ impl Membership {
         self.vote.for_beat()
     }
 
-    pub(super) fn handle_promise_news(&mut self, news: News, context: &mut Context) {
-        self.vote.handle_wal_news(news, context);
+    pub(super) fn handle_promise_event(&mut self, news: MemberEvent, context: &mut Context) {
+        self.vote.handle_member_event(news, context);
     }
 
     pub(super) fn catalog(&self) -> Option<&Catalog> {
@@ -242,7 +242,7 @@ impl Membership {
         };
         let leader = replica.group.leader();
         let applied = catalog.log.applied().index;
-        let of_leader = leader.and_then(|leader| detector.last_beat(leader)?.lead);
+        let of_leader = leader.and_then(|leader| detector.last_heartbeat(leader)?.lead);
         let has_all = is_leading || of_leader.is_some_and(|(_, index)| applied >= index);
         has_all && catalog.servers.contains_key(&me)
     }
@@ -390,7 +390,7 @@ impl Membership {
         let own = of_replica.or_else(of_stale);
         let is_by_policy = self.lost_majority.review(own, detector, context);
         let is_requested = own.is_some_and(|it| self.rescue.is_due(it.position, detector, context));
-        let standing = Standing {
+        let standing = CandidacyStatus {
             position: self.position(),
             has_leader: self
                 .replica()

@@ -8,7 +8,7 @@
 //! A cluster that has a link but sends no heartbeats has no compatible JetStream, and does not
 //! count. If it enables JetStream later, its servers learn of the catalog over that link and join.
 
-use crate::beat::Beat;
+use crate::beat::Heartbeat;
 use crate::context::Context;
 use crate::detector::FailureDetector;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ impl FoundingQuorum<'_> {
         })
     }
 
-    fn beats_of(&self, cluster: &str) -> impl Iterator<Item = (Peer, &Beat)> {
+    fn beats_of(&self, cluster: &str) -> impl Iterator<Item = (Peer, &Heartbeat)> {
         let beats = self.detector.all().map(|(peer, beat, _)| (peer, beat));
         beats.filter(move |(_, beat)| beat.cluster_name == cluster)
     }
@@ -80,7 +80,9 @@ impl FoundingQuorum<'_> {
 
     /// Whether `founders`, which includes this server, is enough.
     pub(crate) fn may_found(&self, founders: impl Iterator<Item = Peer>) -> bool {
-        let heard: Vec<_> = founders.map(|it| self.detector.last_beat(it)).collect();
+        let heard: Vec<_> = founders
+            .map(|it| self.detector.last_heartbeat(it))
+            .collect();
         let beats = heard.iter().flatten();
         let names: BTreeSet<&String> = beats.map(|beat| &beat.cluster_name).collect();
         let others = self.other_clusters().filter(|(it, _)| names.contains(it));

@@ -6,7 +6,7 @@
 //!
 //! Invariant: the new group starts only after the catalog's log has persisted the group's number.
 
-use crate::beat::Beat;
+use crate::beat::Heartbeat;
 use crate::catalog_replica::CatalogReplica;
 use crate::context::Context;
 use crate::detector::FailureDetector;
@@ -68,7 +68,7 @@ impl Rescue {
     ) -> bool {
         let rescue = self.request.filter(|(until, _)| *until > context.time.now);
         let others = || detector.up_in(context.known_peers.cluster);
-        let is_behind = |(peer, beat): (Peer, &Beat)| {
+        let is_behind = |(peer, beat): (Peer, &Heartbeat)| {
             // A server without a catalog rejects the request.
             let takes_part = beat.is_rescuing || beat.cluster == 0 && beat.log.0 == 0;
             takes_part && (beat.log, peer) < (position, context.known_peers.me)

@@ -7,7 +7,7 @@
 //! Invariant: a heartbeat shows a promise only once it is durable.
 
 use super::ballot::{Ballot, Position, Promise, Stage, Voter};
-use crate::beat::Beat;
+use crate::beat::Heartbeat;
 use crate::context::Context;
 use crate::detector::FailureDetector;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::messages;
 use trunkline_jetstream::ids::StreamId;
-use trunkline_wal::{Change, Member, News, Receipt, State, Update};
+use trunkline_wal::{Change, Member, MemberEvent, Receipt, State, Update};
 
 #[derive(Debug, Default)]
 pub(super) struct Vote {
@@ -31,7 +31,7 @@ pub(super) struct Vote {
 
 /// This server's state during one run.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Standing {
+pub(super) struct CandidacyStatus {
     pub(super) position: Position,
     pub(super) has_leader: bool,
     /// It has the newest catalog, and the policy or an operator allows it to continue.
@@ -76,7 +76,7 @@ impl Vote {
     /// Updates the ballot. Returns the servers that support this server's ballot, including itself.
     pub(super) fn review(
         &mut self,
-        standing: Standing,
+        standing: CandidacyStatus,
         detector: &FailureDetector,
         context: &mut Context,
     ) -> Vec<Peer> {
@@ -87,7 +87,7 @@ impl Vote {
             ballot: self.ballot,
         };
         let cluster = context.known_peers.cluster;
-        let is_related = |it: &Beat| cluster == 0 || [0, cluster].contains(&it.cluster);
+        let is_related = |it: &Heartbeat| cluster == 0 || [0, cluster].contains(&it.cluster);
         let others = detector.up().filter(|(_, beat)| is_related(beat));
         let sees_leader = standing.has_leader || others.clone().any(|(_, it)| it.lead.is_some());
         let others = others.filter_map(|(peer, beat)| voter_in(peer, beat));
@@ -109,7 +109,12 @@ impl Vote {
         backers.chain([own.peer]).collect()
     }
 
-    fn review_candidacy(&mut self, own: &mut Voter, standing: Standing, context: &mut Context) {
+    fn review_candidacy(
+        &mut self,
+        own: &mut Voter,
+        standing: CandidacyStatus,
+        context: &mut Context,
+    ) {
         let now = context.time.now;
         let after = |millis: u32| now.after(Duration::from_millis(millis.into()));
         match own.ballot.stage {
@@ -171,8 +176,8 @@ impl Vote {
         });
     }
 
-    pub(super) fn handle_wal_news(&mut self, news: News, context: &mut Context) {
-        if let News::Durable { number, receipt } = news {
+    pub(super) fn handle_member_event(&mut self, news: MemberEvent, context: &mut Context) {
+        if let MemberEvent::Durable { number, receipt } = news {
             self.durable = self.durable.max(number);
             self.receipt = Some(receipt);
             context.beat_timer.send_soon();
@@ -181,7 +186,7 @@ impl Vote {
 }
 
 /// Returns `None` for a release up to 0.6, which does not vote.
-fn voter_in(peer: Peer, beat: &Beat) -> Option<Voter> {
+fn voter_in(peer: Peer, beat: &Heartbeat) -> Option<Voter> {
     Some(Voter {
         peer,
         boot: beat.boot,

@@ -26,13 +26,13 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError};
-use trunkline_configuration::config::mqtt::FURTHER_STREAM_PREFIX;
+use trunkline_configuration::config::mqtt::EXTRA_STREAM_PREFIX;
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
 use trunkline_log::StreamDirectory;
 use trunkline_os::ownership;
 use trunkline_wal::Cipher;
 
-pub use super::foreign_stores::{foreign_writer, is_of_nats_server};
+pub use super::foreign_stores::{foreign_writer, is_nats_server_store};
 pub use super::format::is_store;
 pub(super) use super::listing::segments_in;
 pub use super::listing::{Found, Listed, find_files};
@@ -112,11 +112,11 @@ impl StoreDirectory {
             return Err(streaming_files::refusal(parent, parent));
         }
         // The operator may have configured the directory that nats-server reports, or its parent.
-        let is_in_parent = is_new && is_of_nats_server(parent).unwrap_or(false);
+        let is_in_parent = is_new && is_nats_server_store(parent).unwrap_or(false);
         if !is_in_parent {
             create_directories(&path).map_err(failed)?;
         }
-        if is_in_parent || is_new && is_of_nats_server(&path).map_err(failed)? {
+        if is_in_parent || is_new && is_nats_server_store(&path).map_err(failed)? {
             let shown = if is_in_parent { parent } else { &path }.display();
             return Err(format!(
                 "The store directory {shown} was written by nats-server. To take its streams \
@@ -212,19 +212,19 @@ impl StoreDirectory {
     }
 
     /// Removes the feature `unsynced-batches`. Every stream must end at its end mark.
-    pub(super) fn end_unsynced_batches(&mut self) -> io::Result<()> {
+    pub(super) fn disable_unsynced_batches(&mut self) -> io::Result<()> {
         *self.has_unsynced_batches.get_mut() = false;
         self.format().write(&self.format_file.0)
     }
 
     /// Removes the feature `written`. The store must have no write-ahead log.
-    pub(super) fn end_early_logs(&mut self) -> io::Result<()> {
+    pub(super) fn disable_early_logs(&mut self) -> io::Result<()> {
         *self.has_early_logs.get_mut() = false;
         self.format().write(&self.format_file.0)
     }
 
     /// Downgrades the store to a numbered format of earlier versions, and returns the number.
-    pub(super) fn end_wal(&mut self) -> io::Result<u8> {
+    pub(super) fn disable_wal(&mut self) -> io::Result<u8> {
         self.has_wal = false;
         *self.has_further_stores.get_mut() = false;
         *self.has_early_logs.get_mut() = false;
@@ -250,7 +250,7 @@ impl StoreDirectory {
     }
 
     /// Upgrades the format before the first compressed file.
-    pub(super) fn begin_layers(&self) -> io::Result<()> {
+    pub(super) fn enable_layers(&self) -> io::Result<()> {
         self.raise(&self.has_layers, |format| format.has_layers = true)
     }
 
@@ -258,7 +258,7 @@ impl StoreDirectory {
     pub(super) fn admit(&self, directory: &StreamDirectory) -> io::Result<()> {
         match trunkline_mqtt::layout::index_of(&directory.stream) {
             Some(0) => self.raise(&self.has_sessions, |format| format.has_sessions = true),
-            Some(_) => self.begin_further_stores(),
+            Some(_) => self.enable_further_stores(),
             None => Ok(()),
         }
     }
@@ -266,10 +266,10 @@ impl StoreDirectory {
     /// Upgrades the format before a cluster's catalog names an additional MQTT session store. This
     /// server may have a replica of the first session store even if it has none of the new one.
     pub(super) fn admit_to_catalog(&self, pieces: &[Bytes]) -> io::Result<()> {
-        let name = format!("\"name\":\"{FURTHER_STREAM_PREFIX}1\"");
+        let name = format!("\"name\":\"{EXTRA_STREAM_PREFIX}1\"");
         let names_it = |piece: &Bytes| piece.windows(name.len()).any(|it| it == name.as_bytes());
         if !self.has_further_stores() && pieces.iter().any(names_it) {
-            self.begin_further_stores()
+            self.enable_further_stores()
         } else {
             Ok(())
         }
@@ -279,14 +279,14 @@ impl StoreDirectory {
         self.has_further_stores.load(Ordering::SeqCst)
     }
 
-    fn begin_further_stores(&self) -> io::Result<()> {
+    fn enable_further_stores(&self) -> io::Result<()> {
         self.raise(&self.has_further_stores, |format| {
             format.has_further_stores = true
         })
     }
 
     /// Upgrades the format before the first ack with `durability: written`.
-    pub(super) fn begin_early_logs(&self) -> io::Result<()> {
+    pub(super) fn enable_early_logs(&self) -> io::Result<()> {
         self.raise(&self.has_early_logs, |format| format.has_early_logs = true)
     }
 
@@ -295,7 +295,7 @@ impl StoreDirectory {
     }
 
     /// Upgrades the format before the first commit batch without its own fsync.
-    pub(super) fn begin_unsynced_batches(&self) -> io::Result<()> {
+    pub(super) fn enable_unsynced_batches(&self) -> io::Result<()> {
         self.raise(&self.has_unsynced_batches, |format| {
             format.has_unsynced_batches = true;
         })
@@ -438,7 +438,10 @@ impl StoreDirectory {
     }
 
     /// The directories to fsync for a stream, from its own up to the store's.
-    pub(super) fn up_from<'a>(&'a self, stream: &'a Path) -> impl Iterator<Item = &'a Path> {
+    pub(super) fn directories_to_sync<'a>(
+        &'a self,
+        stream: &'a Path,
+    ) -> impl Iterator<Item = &'a Path> {
         stream
             .ancestors()
             .take_while(|path| path.starts_with(&self.path))

@@ -115,7 +115,7 @@ impl<S: Stored> LogFile<S> {
     }
 
     fn decrypted(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
-        let mut content = self.stored.read_range(self.place_of(offset), bytes)?;
+        let mut content = self.stored.read_range(self.stored_offset(offset), bytes)?;
         self.cipher
             .iter()
             .for_each(|cipher| cipher.apply(offset, &mut content));
@@ -126,14 +126,14 @@ impl<S: Stored> LogFile<S> {
         Ok(self
             .stored
             .length()?
-            .saturating_sub(self.place_of(0).into()))
+            .saturating_sub(self.stored_offset(0).into()))
     }
 
     pub(super) fn is_packed(&self) -> bool {
         self.packed.is_some()
     }
 
-    /// Encrypts the bytes for `offset`, giving what is stored at [`LogFile::place_of`].
+    /// Encrypts the bytes for `offset`, giving what is stored at [`LogFile::stored_offset`].
     pub(super) fn encrypt(&self, offset: u32, bytes: &mut [u8]) {
         self.cipher
             .iter()
@@ -141,7 +141,7 @@ impl<S: Stored> LogFile<S> {
     }
 
     /// Converts an offset below the compression layer to a file offset.
-    pub(super) fn place_of(&self, offset: u32) -> u32 {
+    pub(super) fn stored_offset(&self, offset: u32) -> u32 {
         offset.saturating_add(HEADER_BYTES * u32::from(self.cipher.is_some()))
     }
 }
@@ -241,7 +241,7 @@ impl LogFile {
     fn write_whole(&self, offset: u32, bytes: &mut [u8]) -> io::Result<()> {
         self.encrypt(offset, bytes);
         self.stored
-            .write_all_at(bytes, self.place_of(offset).into())
+            .write_all_at(bytes, self.stored_offset(offset).into())
     }
 
     pub(super) fn truncate(&self, store: &StoreDirectory, bytes: u32) -> io::Result<()> {
@@ -251,7 +251,7 @@ impl LogFile {
         {
             key.close(cipher.header);
         }
-        self.stored.set_len(self.place_of(bytes).into())
+        self.stored.set_len(self.stored_offset(bytes).into())
     }
 }
 

@@ -52,7 +52,7 @@ fn table_bytes(length: u32) -> u32 {
 }
 
 /// Returns the start offsets of frames `first` to `last`, and the end offset of `last`.
-fn read_places(
+fn read_frame_offsets(
     file: &LogFile<impl Stored>,
     length: u32,
     [first, last]: [u32; 2],
@@ -100,7 +100,7 @@ pub(super) fn read(
     }
     let first = offset / FRAME_BYTES;
     let last = (end - 1) / FRAME_BYTES;
-    let places = read_places(file, length, [first, last])?;
+    let places = read_frame_offsets(file, length, [first, last])?;
     let from = first * FRAME_BYTES;
     let mut content = vec![0; ((last + 1).saturating_mul(FRAME_BYTES).min(length) - from) as usize];
     for (frame, place) in content
@@ -121,7 +121,7 @@ pub(super) fn read(
 }
 
 /// Whether the first `length` bytes of an uncompressed file are worth compressing.
-pub(super) fn is_worth(file: &LogFile, length: u32) -> io::Result<bool> {
+pub(super) fn is_worth_packing(file: &LogFile, length: u32) -> io::Result<bool> {
     let mut plain = 0;
     let mut packed = Vec::new();
     for sample in 0..SAMPLES {

@@ -37,10 +37,10 @@ pub(super) fn encrypt(store: &StoreDirectory, path: &Path) -> io::Result<u64> {
 pub(crate) fn pack(store: &StoreDirectory, path: &Path) -> io::Result<()> {
     let old = LogFile::open(store, path, false)?;
     let length = u32::try_from(old.length()?).map_err(io::Error::other)?;
-    if old.is_packed() || !packed::is_worth(&old, length)? {
+    if old.is_packed() || !packed::is_worth_packing(&old, length)? {
         return Ok(());
     }
-    store.begin_layers()?;
+    store.enable_layers()?;
     replace(store, path, &old, |new| packed::write(&old, length, new))
 }
 

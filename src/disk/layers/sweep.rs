@@ -21,7 +21,7 @@ use trunkline_os::ownership;
 use trunkline_os::progress;
 
 /// Bytes encrypted between two progress lines in the log.
-const TOLD_BYTES: u64 = 1 << 30;
+const PROGRESS_LOG_BYTES: u64 = 1 << 30;
 
 /// Ensures that a store with a key has no plaintext files, and a spare for every header.
 ///
@@ -42,7 +42,7 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
         };
         let mut has_plain = is_first_key;
         for path in &files {
-            has_plain |= mend(path, logger).unwrap_or(false);
+            has_plain |= repair_header(path, logger).unwrap_or(false);
             progress::advance();
         }
         // Take all of the directory's files, since damage may hide that the others are plaintext
@@ -61,7 +61,7 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
             Err(error) if is_first_key => return Err(failure(path, &error)),
             Err(error) => logger.log(Record::new(Level::Error, failure(path, &error))),
         }
-        if before.div_ceil(TOLD_BYTES) < bytes.div_ceil(TOLD_BYTES) {
+        if before.div_ceil(PROGRESS_LOG_BYTES) < bytes.div_ceil(PROGRESS_LOG_BYTES) {
             let text = format!("Encrypting the files of the store: {done} of {all} are done");
             logger.log(Record::new(Level::Info, text));
         }
@@ -84,7 +84,7 @@ fn failure(path: &Path, error: &io::Error) -> String {
 }
 
 /// Repairs a file's header from its spare, or the reverse. Returns whether the file is plaintext.
-fn mend(path: &Path, logger: &Logger) -> io::Result<bool> {
+fn repair_header(path: &Path, logger: &Logger) -> io::Result<bool> {
     let file = File::open(path)?;
     let start = file.read_range(0, HEADER_BYTES)?;
     if is_plain(&start) {

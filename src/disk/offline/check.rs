@@ -168,7 +168,7 @@ pub fn check_log(mut found: Found, of: Files<'_>) -> Checked {
         opening.take_orders(&mut orders);
         for order in orders {
             let ticket = order.ticket;
-            let result = checked.look(order, &found.files, of);
+            let result = checked.dry_run(order, &found.files, of);
             opening.completed(ticket, result);
         }
         match opening.step() {
@@ -229,7 +229,7 @@ impl Checked {
     }
 
     /// Executes a read. For any other operation, only records what it would do.
-    fn look(&mut self, order: FileOp, files: &[(FileNumber, u64)], of: Files<'_>) -> FileResult {
+    fn dry_run(&mut self, order: FileOp, files: &[(FileNumber, u64)], of: Files<'_>) -> FileResult {
         let name = order.file.name();
         match order.work {
             Work::Read { offset, bytes } => {

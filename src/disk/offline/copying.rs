@@ -95,7 +95,7 @@ pub fn failure(path: &Path) -> impl Fn(io::Error) -> String {
 ///
 /// # Errors
 /// Fails if any directory is unreadable.
-pub fn list_whole(store: &StoreDirectory) -> Result<Listed, String> {
+pub fn list_all_or_fail(store: &StoreDirectory) -> Result<Listed, String> {
     let mut listed = store.list().map_err(failure(store.path()))?;
     match listed.unreadable.pop() {
         Some((path, error)) => Err(failure(&path)(error)),

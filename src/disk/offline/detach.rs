@@ -6,7 +6,7 @@
 //!
 //! Invariant: the command can be rerun after being killed at any step.
 
-use super::copying::{failure, list_whole};
+use super::copying::{failure, list_all_or_fail};
 use crate::directory::{CHECKPOINT, Found, StoreDirectory};
 use crate::linked;
 use crate::removal::set_aside;
@@ -61,10 +61,10 @@ fn detach_all(
 ) -> Result<bool, String> {
     let root = store.path();
     let members = replay::replay(store, logger)?.members;
-    let listed = list_whole(store)?;
+    let listed = list_all_or_fail(store)?;
     server_name::write(root, server_name::DETACHING).map_err(failure(root))?;
     set_left_out_copies_aside(store, listed.streams, logger, say)?;
-    let listed = list_whole(store)?;
+    let listed = list_all_or_fail(store)?;
     let is_internal = |found: &Found| store.is_internal(&found.directory);
     let (logs, mut streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
     let paths: Vec<_> = logs.iter().map(|log| store.of(&log.directory)).collect();
@@ -153,7 +153,7 @@ fn detach_stream(
     let mut log = open(store, found, logger)?.log;
     sync(&path)?;
     let is_damaged = log.files().has_lasting_damage();
-    let detached = detach::detach(&mut log, saved, |log| do_orders(store, log, logger));
+    let detached = detach::detach(&mut log, saved, |log| run_file_ops(store, log, logger));
     let state = log.state();
     let content = format!(
         "sequences {} to {}, messages: {}",
@@ -194,7 +194,7 @@ pub(super) fn open(
 
 /// Executes a log's file operations until none are left. Returns whether there were any, or `None`
 /// if one failed.
-pub(super) fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<bool> {
+pub(super) fn run_file_ops(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<bool> {
     let syncs = Syncs::AtOnce { of_wal: None };
     let mut has_worked = false;
     let mut has_failed = false;

@@ -9,8 +9,8 @@
 //! step, this version can therefore still start, and the command can be rerun.
 
 use super::check::{Files, check_log};
-use super::copying::{failure, list_whole, random};
-use super::detach::{do_orders, open, stuck, sync};
+use super::copying::{failure, list_all_or_fail, random};
+use super::detach::{open, run_file_ops, stuck, sync};
 use super::staging;
 use crate::directory::StoreDirectory;
 use crate::raft_logs;
@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use trunkline_configuration::config::mqtt::further_store_of;
+use trunkline_configuration::config::mqtt::extra_store_index;
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_consensus::legacy_logs;
 use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
@@ -56,7 +56,7 @@ pub fn run(
     if target == Target::WithoutWal && store.has_further_stores() {
         let streams = store.list().map_err(failure(&root))?.streams;
         let mut names = streams.iter().map(|found| &found.directory.stream);
-        if store.is_replicated() || names.any(|name| further_store_of(name).is_some()) {
+        if store.is_replicated() || names.any(|name| extra_store_index(name).is_some()) {
             return Err(format!(
                 "{} cannot be downgraded: an account has had several MQTT session stores, which \
                  release 0.3 cannot use. For 0.4, add --to 0.4",
@@ -65,25 +65,25 @@ pub fn run(
         }
     }
     if target == Target::WithoutWal {
-        refuse_key_order(&store)?;
+        reject_key_order(&store)?;
     }
     let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
     let result = empty_wals(&store, &logger)
         .and_then(|is_whole| mark_ends(&store, &logger).map(|()| is_whole));
     logger.flush_and_stop();
     let is_whole = result?;
-    store.end_unsynced_batches().map_err(failure(&root))?;
+    store.disable_unsynced_batches().map_err(failure(&root))?;
     if target == Target::WithoutUnsyncedBatches {
         let root = root.display();
         say(&format!("Releases 0.5 and 0.6 can use {root} now"));
         return Ok(is_whole);
     }
     if target == Target::WithoutEarlyLogs {
-        store.end_early_logs().map_err(failure(&root))?;
+        store.disable_early_logs().map_err(failure(&root))?;
         say(&format!("Release 0.4 can use {} now", root.display()));
         return Ok(is_whole);
     }
-    let number = store.end_wal().map_err(failure(&root))?;
+    let number = store.disable_wal().map_err(failure(&root))?;
     say(&format!(
         "{} now has the format {number}, without a write-ahead log. A version that knows the \
          formats 1 to 10 can use it",
@@ -93,7 +93,7 @@ pub fn run(
 }
 
 /// Rejects a store with a consumer that orders by key, whose state earlier versions cannot read.
-fn refuse_key_order(store: &StoreDirectory) -> Result<(), String> {
+fn reject_key_order(store: &StoreDirectory) -> Result<(), String> {
     let root = store.path();
     let replay = &Replay::read(store)?;
     let streams = store.list().map_err(failure(root))?.streams;
@@ -148,7 +148,7 @@ fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
     let mut is_whole = replay.faults().next().is_none();
     if store.is_replicated() {
         is_whole &= write_raft_logs(store, &replay.wal.members, logger)?;
-        give_to_owner(store, &store.of_account(RAFT_ACCOUNT))?;
+        chown_to_store_owner(store, &store.of_account(RAFT_ACCOUNT))?;
     }
     sync(root)?;
     let removed = WalDirectory::list(root).and_then(|mut directory| directory.remove());
@@ -161,7 +161,7 @@ fn mark_ends(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
     if !store.has_unsynced_batches() {
         return Ok(());
     }
-    for found in list_whole(store)?.streams {
+    for found in list_all_or_fail(store)?.streams {
         let path = store.of(&found.directory);
         let mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
         if store.is_internal(&found.directory) || ends_at_mark(&mark, &found.files) {
@@ -169,15 +169,15 @@ fn mark_ends(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
         }
         let mut log = open(store, found, logger)?.log;
         log.upkeep().mark_end();
-        let worked = do_orders(store, &mut log, logger);
-        give_to_owner(store, &path)?;
+        let worked = run_file_ops(store, &mut log, logger);
+        chown_to_store_owner(store, &path)?;
         worked.ok_or_else(|| stuck(&path))?;
     }
     sync(store.path())
 }
 
 /// When running as root, changes the owner of the files under `path` to the store's owner.
-fn give_to_owner(store: &StoreDirectory, path: &Path) -> Result<(), String> {
+fn chown_to_store_owner(store: &StoreDirectory, path: &Path) -> Result<(), String> {
     let owner = store.path().metadata().map_err(failure(store.path()))?;
     if rustix::process::geteuid().is_root() && owner.uid() != 0 && path.exists() {
         staging::hand_over(path, owner.uid(), owner.gid()).map_err(failure(path))?;
@@ -224,7 +224,7 @@ fn write_raft_logs(
         let mut log = Log::in_files(directory, 1, u64::from_le_bytes(seed));
         is_whole &= legacy_logs::write(member, &mut log);
         log.flush();
-        let worked = do_orders(store, &mut log, logger);
+        let worked = run_file_ops(store, &mut log, logger);
         if worked.is_none() || log.durable() != log.end() {
             return Err(format!(
                 "Could not write {}. Free space on the disk if it is full, or remove the cause \

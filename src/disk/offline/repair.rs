@@ -30,7 +30,7 @@ use trunkline_os::clock::unix_seconds;
 use trunkline_os::logger::Logger;
 
 /// Everything that can be recovered of a damaged stream.
-struct Remains {
+struct DamagedStream {
     opened: Opened,
     salvage: Salvage,
     checkpoint: Option<Checkpoint>,
@@ -102,7 +102,7 @@ fn repair(
         path,
         replay,
     };
-    let Some(remains) = Remains::find(found, files)? else {
+    let Some(remains) = DamagedStream::find(found, files)? else {
         return Ok(Vec::new());
     };
     let mended = remains.states(&directory.stream)?;
@@ -156,9 +156,9 @@ fn free_name(stream: &Path) -> PathBuf {
         .expect("a directory has fewer entries")
 }
 
-impl Remains {
+impl DamagedStream {
     /// Returns `None` if the stream needs no repair.
-    fn find(found: Found, files: Files<'_>) -> Result<Option<Remains>, Failure> {
+    fn find(found: Found, files: Files<'_>) -> Result<Option<DamagedStream>, Failure> {
         let checkpoint = read_checkpoint(files.store, &found.directory);
         let does_it_fit = checkpoint
             .as_ref()
@@ -183,7 +183,7 @@ impl Remains {
         }
         // Unresolved earlier damage does not count, because only a user can resolve it.
         let is_good = faults.len() == usize::from(has_open_damage(&opened.states));
-        let own = Remains {
+        let own = DamagedStream {
             opened,
             salvage,
             checkpoint,

@@ -97,7 +97,7 @@ pub fn settle(parent: &Path) -> Result<(), String> {
         };
         let _lock = Staging::create(parent)?;
         let is_unused = if was_ours {
-            directory::is_of_nats_server(&path).map_err(failure(&path))?
+            directory::is_nats_server_store(&path).map_err(failure(&path))?
         } else {
             directory::is_store(&path)
         };

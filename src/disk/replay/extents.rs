@@ -1,6 +1,6 @@
 //! The byte ranges that segments may be missing, and writing them back. *At startup.*
 
-use super::journal_format::{Anchor, Entry};
+use super::journal_format::{Anchor, JournalEntry};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -16,9 +16,9 @@ use trunkline_os::progress;
 pub(super) const ANCHOR_BYTES: u32 = 40;
 
 /// Maximum number of threads that fsync segments in parallel. Each gets at least
-/// `FILES_A_THREAD_MIN` files.
+/// `FILES_PER_THREAD_MIN` files.
 const THREADS: usize = 4;
-const FILES_A_THREAD_MIN: usize = 32;
+const FILES_PER_THREAD_MIN: usize = 32;
 
 /// Extents, oldest first, keyed by the segment's path relative to the store.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl Extent {
 }
 
 impl Extents {
-    pub(super) fn add(&mut self, entry: Entry<'_>) {
+    pub(super) fn add(&mut self, entry: JournalEntry<'_>) {
         let extents = match self.0.get_mut(entry.path) {
             Some(extents) => extents,
             None => self.0.entry(entry.path.to_vec()).or_default(),
@@ -64,7 +64,7 @@ impl Extents {
                 apply(&path, extents).map_err(|error| (path, error))
             })
         };
-        let mut shares = files.chunks(files.len().div_ceil(THREADS).max(FILES_A_THREAD_MIN));
+        let mut shares = files.chunks(files.len().div_ceil(THREADS).max(FILES_PER_THREAD_MIN));
         let own = shares.next().unwrap_or_default();
         thread::scope(|scope| {
             let mut threads = Vec::new();

@@ -39,7 +39,7 @@ pub(super) struct Anchor {
 
 /// Bytes that were appended to a segment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry<'a> {
+pub(super) struct JournalEntry<'a> {
     /// Relative to the store.
     pub(super) path: &'a [u8],
     pub(super) offset: u32,
@@ -87,7 +87,7 @@ impl Head {
 
     /// Calls `take` with the entries of all valid batches. Returns whether a batch is missing
     /// before a valid one. An invalid batch at the end is just a torn write.
-    pub(super) fn read<'a>(self, half: &'a [u8], mut take: impl FnMut(Entry<'a>)) -> bool {
+    pub(super) fn read<'a>(self, half: &'a [u8], mut take: impl FnMut(JournalEntry<'a>)) -> bool {
         let mut end = BLOCK;
         let mut has_gap = false;
         for at in memchr::memmem::find_iter(half, &self.salt.to_le_bytes()) {
@@ -96,7 +96,7 @@ impl Head {
             };
             has_gap |= at > end;
             end = at + BATCH_HEAD_BYTES + entries.len();
-            while let Some((entry, rest)) = Entry::first(entries) {
+            while let Some((entry, rest)) = JournalEntry::first(entries) {
                 take(entry);
                 entries = rest;
             }
@@ -114,8 +114,8 @@ impl Head {
     }
 }
 
-impl<'a> Entry<'a> {
-    fn first(bytes: &'a [u8]) -> Option<(Entry<'a>, &'a [u8])> {
+impl<'a> JournalEntry<'a> {
+    fn first(bytes: &'a [u8]) -> Option<(JournalEntry<'a>, &'a [u8])> {
         let rest = bytes.get(ENTRY_HEAD_BYTES..)?;
         let (path, rest) = rest.split_at_checked(u32_at(bytes, 0)? as usize)?;
         let (data, rest) = rest.split_at_checked(u32_at(bytes, 4)? as usize)?;
@@ -124,7 +124,7 @@ impl<'a> Entry<'a> {
         let anchor = (identity != 0).then_some(Anchor { identity, checksum });
         let offset = u32_at(bytes, 8)?;
         Some((
-            Entry {
+            JournalEntry {
                 path,
                 offset,
                 anchor,
@@ -145,7 +145,7 @@ mod tests {
         identity: 1,
     };
 
-    impl Entry<'_> {
+    impl JournalEntry<'_> {
         fn write(&self, batch: &mut Vec<u8>) {
             let numbers = [
                 narrow(self.path.len()),
@@ -167,7 +167,7 @@ mod tests {
         half.resize(BLOCK, 0);
         for data in data {
             let mut entries = Vec::new();
-            let entry = Entry {
+            let entry = JournalEntry {
                 path: b"a.seg",
                 offset: 64,
                 anchor: None,

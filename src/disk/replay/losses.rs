@@ -73,7 +73,7 @@ impl Replay {
             if store.is_internal(&found.directory) || ends_at_mark(&mark, &found.files) {
                 continue;
             }
-            let opened = self.look_into(store, &path, &found)?;
+            let opened = self.open_read_only(store, &path, &found)?;
             // A replica refetches its messages from its group, and a mirror from its origin.
             let gives_sequences = Applied::among(&opened.states).is_none()
                 && Entry::read(&opened.states).is_some_and(|it| it.config.mirror.is_none());
@@ -101,7 +101,7 @@ impl Replay {
     }
 
     /// Opens a log as it will be after the replay, without modifying its files.
-    fn look_into(
+    fn open_read_only(
         &self,
         store: &StoreDirectory,
         stream: &Path,

@@ -174,7 +174,7 @@ impl Replay {
         let path = self.store.join(journal::NAME);
         if !self.journal_faults.is_empty() {
             let kept = removal::set_aside(&path)?;
-            tell(&self.journal_faults, Some(&kept), logger);
+            log_faults(&self.journal_faults, Some(&kept), logger);
         }
         removal::remove_file(&path)?;
         // Sync even if there was no journal, so that a power cut cannot undo an earlier removal.
@@ -192,8 +192,8 @@ impl Replay {
         };
         let is_kept = is_wanted && !self.directory.files.is_empty();
         let kept = is_kept.then(|| self.directory.keep_aside().ok());
-        tell(&self.wal_faults, kept.flatten().as_deref(), logger);
-        tell(&self.loss_reports, None, logger);
+        log_faults(&self.wal_faults, kept.flatten().as_deref(), logger);
+        log_faults(&self.loss_reports, None, logger);
         if !self.witnesses.is_empty() {
             witness::remove(&self.store, &self.witnesses)?;
         }
@@ -271,7 +271,7 @@ impl Stored for Replayed<'_> {
     }
 }
 
-fn tell(faults: &[String], kept: Option<&Path>, logger: &Logger) {
+fn log_faults(faults: &[String], kept: Option<&Path>, logger: &Logger) {
     let kept = kept.map(|kept| format!(". It is set aside as {}", kept.display()));
     for fault in faults {
         let text = format!("Store: {fault}{}", kept.as_deref().unwrap_or_default());

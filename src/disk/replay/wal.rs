@@ -90,7 +90,7 @@ impl Replay {
         if fits {
             file.encrypt(extent.offset, &mut extent.data);
             let stored = Extent {
-                offset: file.place_of(extent.offset),
+                offset: file.stored_offset(extent.offset),
                 anchor: None,
                 data: extent.data,
             };

@@ -7,7 +7,7 @@ use crate::job::Disk;
 use crate::layers::LogFile;
 use crate::raft_logs;
 use crate::removal::remove_file;
-use crate::work::meaning;
+use crate::work::classify_error;
 use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -59,7 +59,7 @@ impl ChoreJob {
                     create_directory(disk)?;
                     let open = if file.is_early_log() {
                         store
-                            .begin_early_logs()
+                            .enable_early_logs()
                             .and_then(|()| WalFile::make_cached(&path, file.bytes()))
                     } else {
                         WalFile::make_with(&path, file.bytes(), *is_prewritten)
@@ -122,7 +122,7 @@ impl ChoreJob {
                     segment.write(*offset, &whole)?;
                     segment.file().sync_data()
                 });
-                let error = result.as_ref().err().map(meaning);
+                let error = result.as_ref().err().map(classify_error);
                 disk.figures.faults.note(directory, error);
                 result
             }
@@ -131,7 +131,9 @@ impl ChoreJob {
         progress::advance();
         ChoreDone {
             id: self.id,
-            result: result.map(|()| made).map_err(|error| meaning(&error)),
+            result: result
+                .map(|()| made)
+                .map_err(|error| classify_error(&error)),
         }
     }
 }

@@ -195,7 +195,7 @@ impl WalDirectory {
         for path in &self.unfinished {
             let _ = fs::remove_file(path);
         }
-        let _ = removal::remove_remains(&removal::with_ending(&self.path, DELETED));
+        let _ = removal::remove_remains(&removal::with_suffix(&self.path, DELETED));
     }
 
     /// Preserves the files in another directory for the operator, and returns its path.

@@ -119,7 +119,7 @@ impl Stage {
                     .completed(ticket, result.map(|()| Default::default()));
                 return false;
             }
-            Output::News(..) | Output::Note(..) | Output::Left(..) => return false,
+            Output::MemberEvent(..) | Output::Note(..) | Output::Left(..) => return false,
         }
         true
     }

@@ -7,7 +7,7 @@
 use super::directory::path_of;
 use super::{WalFile, witness};
 use crate::job::Disk;
-use crate::work::meaning;
+use crate::work::classify_error;
 use crate::workers::Done;
 use std::io;
 use std::sync::Arc;
@@ -25,20 +25,20 @@ const WAIT_MAX: Duration = Duration::from_millis(1);
 const WAIT_PER_KIB: Duration = Duration::from_micros(2);
 
 /// The channel between a shard and its writer thread.
-pub(crate) type Handover = WorkQueue<WriterThread>;
+pub(crate) type WriterQueue = WorkQueue<WriterThread>;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriterThread {
     pub(crate) is_running: bool,
     waiting: Option<WriteJob>,
-    shard: Shard,
+    shard: ShardState,
     /// The result, for a shard that is waiting for it.
     result: Option<Done>,
 }
 
 /// What the shard is doing while its batch is in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Shard {
+enum ShardState {
     #[default]
     GoesOn,
     /// The shard has woken the thread, and is about to poll for the result.
@@ -60,8 +60,8 @@ pub(crate) struct WriteJob {
 ///
 /// # Errors
 /// Returns the batch if the thread is not running.
-pub(super) fn give(
-    handover: &Handover,
+pub(super) fn submit_write(
+    handover: &WriterQueue,
     job: WriteJob,
     is_awaited: bool,
 ) -> Result<Option<Done>, WriteJob> {
@@ -74,25 +74,25 @@ pub(super) fn give(
     let earlier = thread.work.waiting.replace(job);
     assert!(earlier.is_none(), "one batch is out at a time");
     let core = is_awaited.then(Core::current);
-    thread.work.shard = core.map_or(Shard::GoesOn, Shard::Looks);
+    thread.work.shard = core.map_or(ShardState::GoesOn, ShardState::Looks);
     drop(thread);
     handover.wake_one();
     let Some(core) = core else {
         return Ok(None);
     };
     let mut thread = handover.lock();
-    thread.work.shard = Shard::Sleeps(core);
+    thread.work.shard = ShardState::Sleeps(core);
     let mut thread = handover.wait_while(thread, wait_max, |it| it.result.is_none());
-    thread.work.shard = Shard::GoesOn;
+    thread.work.shard = ShardState::GoesOn;
     Ok(thread.work.result.take())
 }
 
 /// The writer thread's main loop.
-pub(crate) fn write_batches(disk: &Disk, handover: &Handover, done: impl Fn(Done)) {
+pub(crate) fn write_batches(disk: &Disk, handover: &WriterQueue, done: impl Fn(Done)) {
     let mut own_core = None;
     let take = |thread: &mut WriterThread| Some((thread.waiting.take()?, thread.shard));
     while let Some((job, shard)) = handover.next(take) {
-        if let Shard::Looks(core) | Shard::Sleeps(core) = shard
+        if let ShardState::Looks(core) | ShardState::Sleeps(core) = shard
             && own_core.replace(core) != Some(core)
         {
             // If pinning fails, the write is only slower.
@@ -101,14 +101,14 @@ pub(crate) fn write_batches(disk: &Disk, handover: &Handover, done: impl Fn(Done
         let result = job.perform(disk);
         let mut thread = handover.lock();
         let shard = thread.work.shard;
-        if shard == Shard::GoesOn {
+        if shard == ShardState::GoesOn {
             drop(thread);
             done(result);
             continue;
         }
         thread.work.result = Some(result);
         drop(thread);
-        if matches!(shard, Shard::Sleeps(_)) {
+        if matches!(shard, ShardState::Sleeps(_)) {
             handover.wake_one();
         }
     }
@@ -133,7 +133,7 @@ impl WriteJob {
         // Drop this reference first, so that the worker that removes the file is the one that
         // closes it.
         drop(self.file);
-        Done::Written(self.write, result.map_err(|it| meaning(&it)))
+        Done::Written(self.write, result.map_err(|it| classify_error(&it)))
     }
 
     fn write_cached(&self, disk: &Disk) -> io::Result<()> {

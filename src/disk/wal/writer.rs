@@ -8,7 +8,7 @@
 
 use super::WalFile;
 use super::chores::{ChoreDone, ChoreJob};
-use super::thread::{self, Handover, WriteJob};
+use super::thread::{self, WriteJob, WriterQueue};
 use crate::figures::Kind;
 use crate::workers::{Done, Shared, Task};
 use std::collections::BTreeMap;
@@ -25,9 +25,9 @@ pub struct WalWriter {
     shard: ShardId,
     shared: Arc<Shared>,
     files: BTreeMap<FileName, Arc<WalFile>>,
-    thread: Arc<Handover>,
+    thread: Arc<WriterQueue>,
     /// The early log has its own thread, because the other one spends its time in fsyncs.
-    early_thread: Arc<Handover>,
+    early_thread: Arc<WriterQueue>,
     has_written: bool,
     /// When the in-flight write started.
     begun: Now,
@@ -88,19 +88,24 @@ impl WalWriter {
     /// result is returned, it arrives later as a [`Done::Written`].
     pub fn write_early(&mut self, write: Write) -> Option<Done> {
         let job = WriteJob::new(self.file_of(&write), write, false);
-        self.give(job, &self.early_thread, true)
+        self.submit_write(job, &self.early_thread, true)
     }
 
     /// Submits a batch to the writer thread. The result arrives as a [`Done::Written`].
     pub fn write_on_thread(&mut self, write: Write) {
         let job = WriteJob::new(self.file_of(&write), write, !self.has_written);
-        self.give(job, &self.thread, false);
+        self.submit_write(job, &self.thread, false);
     }
 
-    fn give(&self, job: WriteJob, thread: &Arc<Handover>, is_awaited: bool) -> Option<Done> {
-        thread::give(thread, job, is_awaited).unwrap_or_else(|job| {
+    fn submit_write(
+        &self,
+        job: WriteJob,
+        thread: &Arc<WriterQueue>,
+        is_awaited: bool,
+    ) -> Option<Done> {
+        thread::submit_write(thread, job, is_awaited).unwrap_or_else(|job| {
             let task = Task::Write(self.shard, job, Arc::clone(thread));
-            self.shared.give_to_worker(task);
+            self.shared.submit_task(task);
             None
         })
     }
@@ -118,7 +123,7 @@ impl WalWriter {
         };
         // Batches may be waiting for the chore, so count it when detecting a stalled disk.
         self.shared.disk.space.begin_commit_batch();
-        self.shared.give_to_worker(Task::Chore(ChoreJob {
+        self.shared.submit_task(Task::Chore(ChoreJob {
             shard: self.shard,
             id,
             chore,

@@ -286,7 +286,7 @@ impl Catalog {
     }
 
     /// Reverts an update, because the stream's host has rejected the new configuration.
-    pub fn take_back(&mut self, old: StreamConfig) {
+    pub fn revert_update(&mut self, old: StreamConfig) {
         if let Some(entry) = self.streams.get_mut(&old.name) {
             self.claims.remove(&entry.config.subjects);
             // These subjects were free before the update, and no other request ran in between.

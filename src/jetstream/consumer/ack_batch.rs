@@ -45,7 +45,7 @@ impl Consumer {
             if self.sampling.0 > 0 {
                 self.sample(&entry, time.now, outputs);
             }
-            self.progress.answer_when_durable(ack.reply, time.now);
+            self.progress.confirm_when_durable(ack.reply, time.now);
             match &mut range {
                 Some(range) => {
                     let before = range.join(next);

@@ -13,7 +13,7 @@ use super::output::Output;
 use super::pending::Unacked;
 use super::progress::Ending;
 use super::progress::Worker;
-use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, say};
+use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, push_output};
 use crate::advisory::Event;
 use std::time::Duration;
 use trunkline_api::ledger;
@@ -22,11 +22,11 @@ use trunkline_log::Sequence;
 
 /// Maximum number of messages that one ack removes from the pending set immediately.
 /// [`Consumer::run`] removes the rest.
-const SETTLED_AT_ONCE: usize = 1024;
+const SETTLE_BATCH_MAX: usize = 1024;
 
 impl Consumer {
     /// Whether the consumer listens for acks. If not, clients get a "no responders" status.
-    pub fn takes_acks(&self) -> bool {
+    pub fn accepts_acks(&self) -> bool {
         matches!(self.config.ack_policy, AckPolicy::Explicit | AckPolicy::All)
     }
 
@@ -52,7 +52,7 @@ impl Consumer {
             // The worker that holds the later delivery controls the key.
             Ack::Again(_) | Ack::Progress | Ack::Terminate(_)
                 if self.orders_keys() && self.is_superseded(numbers) => {}
-            Ack::Disconnected => self.take_back(numbers, time.now),
+            Ack::Disconnected => self.shorten_ack_wait(numbers, time.now),
             Ack::Done => self.settle(numbers, Ending::Acknowledged, time.now, outputs),
             Ack::Next(request) => {
                 self.settle(numbers, Ending::Acknowledged, time.now, outputs);
@@ -61,7 +61,7 @@ impl Consumer {
             }
             Ack::Again(delay) => {
                 if self.progress.pending().get(sequence).is_some() {
-                    say(
+                    push_output(
                         outputs,
                         Action::Event(Event::Naked {
                             sequence,
@@ -77,7 +77,7 @@ impl Consumer {
                             self.progress
                                 .delay(sequence, time.now.after(delay), time.now)
                         }
-                        None => self.deliver_again(sequence, time.now, outputs),
+                        None => self.queue_redelivery(sequence, time.now, outputs),
                     }
                 }
             }
@@ -87,12 +87,12 @@ impl Consumer {
             }
             Ack::Terminate(reason) => {
                 let cause = Cause::terminated(reason, reply);
-                let is_dead = self.make_dead(sequence, cause, time.now, outputs);
+                let is_dead = self.make_dead_letter(sequence, cause, time.now, outputs);
                 if !is_dead {
                     self.settle(numbers, Ending::Terminated, time.now, outputs);
                 }
                 let reason = String::from_utf8_lossy(reason).into_owned();
-                say(
+                push_output(
                     outputs,
                     Action::Event(Event::Terminated {
                         sequence,
@@ -113,7 +113,7 @@ impl Consumer {
         }
         // nats-server does not confirm acks for messages that it has not delivered.
         if !is_ahead || !matches!(ack, Ack::Done | Ack::Terminate(_)) {
-            self.progress.answer_when_durable(reply, time.now);
+            self.progress.confirm_when_durable(reply, time.now);
         }
     }
 
@@ -133,7 +133,7 @@ impl Consumer {
     }
 
     /// Shortens the ack wait of a delivery whose worker has disconnected.
-    fn take_back(&mut self, numbers: &DeliveryNumbers, now: Now) {
+    fn shorten_ack_wait(&mut self, numbers: &DeliveryNumbers, now: Now) {
         let sequence = numbers.stream_sequence;
         if let Some(until) = self.redelivery.grace.map(|grace| now.after(grace))
             && let Some(entry) = self.progress.pending().get(sequence)
@@ -188,7 +188,7 @@ impl Consumer {
         if self.progress.forget_given_up(sequence, now) || settled.is_some() {
             self.release(sequence, sequence, outputs);
         } else if self.terms.releases {
-            say(outputs, Action::ReleaseIfMatching(sequence));
+            push_output(outputs, Action::ReleaseIfMatching(sequence));
         }
     }
 
@@ -218,7 +218,7 @@ impl Consumer {
     /// Removes a bounded number of pending messages that a cumulative ack has settled. Returns
     /// whether all were removed.
     pub(super) fn drop_below_floor(&mut self, outputs: &mut Vec<Output>) -> bool {
-        for _ in 0..SETTLED_AT_ONCE {
+        for _ in 0..SETTLE_BATCH_MAX {
             let Some(first) = self.progress.drop_first_settled() else {
                 return true;
             };
@@ -228,7 +228,7 @@ impl Consumer {
     }
 
     /// Queues a message for redelivery, or gives it up if it has no deliveries left.
-    pub(super) fn deliver_again(
+    pub(super) fn queue_redelivery(
         &mut self,
         sequence: Sequence,
         now: Now,
@@ -244,25 +244,29 @@ impl Consumer {
         {
             self.give_up(sequence, now, outputs);
         } else {
-            self.progress.deliver_again(sequence);
+            self.progress.queue_redelivery(sequence);
         }
     }
 
     /// Gives up on a message that has reached `max_deliver` or is already a dead letter.
     pub(super) fn give_up(&mut self, sequence: Sequence, now: Now, outputs: &mut Vec<Output>) {
-        if !self.make_dead(sequence, Cause::MaxDeliver, now, outputs)
-            && let Some(deliveries) = self.give_up_without_letter(sequence, now)
+        if !self.make_dead_letter(sequence, Cause::MaxDeliver, now, outputs)
+            && let Some(deliveries) = self.give_up_without_dead_letter(sequence, now)
         {
             let event = Event::MaxDeliveries {
                 sequence,
                 deliveries,
             };
-            say(outputs, Action::Event(event));
+            push_output(outputs, Action::Event(event));
         }
     }
 
     /// Gives up on a message without a dead letter. Returns its delivery count if it was pending.
-    pub(super) fn give_up_without_letter(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
+    pub(super) fn give_up_without_dead_letter(
+        &mut self,
+        sequence: Sequence,
+        now: Now,
+    ) -> Option<u64> {
         let deliveries = self.progress.give_up(sequence, now)?;
         self.count_unacknowledged(
             sequence,
@@ -279,7 +283,7 @@ impl Consumer {
         }
         match outputs.last_mut().map(|output| &mut output.action) {
             Some(Action::Release(_, end)) if *end + 1 == first => *end = last,
-            _ => say(outputs, Action::Release(first, last)),
+            _ => push_output(outputs, Action::Release(first, last)),
         }
     }
 
@@ -296,7 +300,7 @@ impl Consumer {
                 deliveries: entry.deliveries.into(),
                 took: u64::try_from(took).unwrap_or(u64::MAX),
             };
-            say(outputs, Action::Event(event));
+            push_output(outputs, Action::Event(event));
         }
     }
 }

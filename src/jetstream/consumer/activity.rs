@@ -50,7 +50,7 @@ pub(super) enum Retry {
 pub type LastActive = [Option<u64>; 2];
 
 /// Minimum interval between checks for a consumer's clients.
-pub const LOOK_EVERY_MIN: Duration = Duration::from_millis(50);
+pub const INTEREST_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 impl Activity {
     pub(super) fn new(created: Moment) -> Activity {
@@ -94,7 +94,10 @@ impl Activity {
         match (is_waiting, self.next_look) {
             (true, Some(next)) if next > now => {}
             (true, _) if self.threshold.is_zero() => {}
-            (true, _) => self.next_look = Some(now.after((self.threshold / 4).max(LOOK_EVERY_MIN))),
+            (true, _) => {
+                self.next_look =
+                    Some(now.after((self.threshold / 4).max(INTEREST_CHECK_INTERVAL_MIN)))
+            }
             (false, Some(_)) => (self.last, self.next_look) = (now, None),
             (false, None) => {}
         }

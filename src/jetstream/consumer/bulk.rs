@@ -26,7 +26,7 @@ const BEGIN: &[u8] = b"$STAN";
 
 /// Maximum number of messages that `AllAgain` redelivers. The rest are redelivered when their ack
 /// wait expires.
-const AGAIN_MAX: usize = 1 << 16;
+const REDELIVERIES_MAX: usize = 1 << 16;
 
 impl Bulk {
     /// Maximum number of sequences in one body.
@@ -66,7 +66,7 @@ impl Consumer {
                     self.settle(&numbers, Ending::Acknowledged, now, outputs);
                 }
             }
-            Bulk::Again => sequences.for_each(|it| self.deliver_again(it, now, outputs)),
+            Bulk::Again => sequences.for_each(|it| self.queue_redelivery(it, now, outputs)),
             Bulk::AllAgain => {
                 if let Side::Pull(requests) = &mut self.side {
                     // A failed server appears to be subscribed until its routes time out.
@@ -74,7 +74,7 @@ impl Consumer {
                 }
                 // JetStream clients may still be processing some of the messages.
                 if !self.has_other_clients {
-                    self.progress.deliver_first_again(AGAIN_MAX);
+                    self.progress.deliver_first_again(REDELIVERIES_MAX);
                 }
             }
         }

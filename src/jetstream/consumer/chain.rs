@@ -18,7 +18,7 @@ pub(super) trait Linked<const LIST: usize> {
 
 /// The head and tail of a list.
 #[derive(Debug)]
-pub(super) struct Chain<const LIST: usize> {
+pub(super) struct SlabList<const LIST: usize> {
     first: u32,
     last: u32,
 }
@@ -39,16 +39,16 @@ impl Links {
     }
 }
 
-impl<const LIST: usize> Default for Chain<LIST> {
-    fn default() -> Chain<LIST> {
-        Chain {
+impl<const LIST: usize> Default for SlabList<LIST> {
+    fn default() -> SlabList<LIST> {
+        SlabList {
             first: NONE,
             last: NONE,
         }
     }
 }
 
-impl<const LIST: usize> Chain<LIST> {
+impl<const LIST: usize> SlabList<LIST> {
     #[inline]
     pub(super) fn first(&self) -> Option<u32> {
         (self.first != NONE).then_some(self.first)
@@ -118,7 +118,7 @@ mod tests {
         #[test]
         fn behaves_like_a_vector(operations in proptest::collection::vec(any::<(bool, prop::sample::Index)>(), 0..60)) {
             let mut items = Slab::new();
-            let mut chain = Chain::<0>::default();
+            let mut chain = SlabList::<0>::default();
             let mut model = Vec::new();
             for (push, index) in operations {
                 if push || model.is_empty() {

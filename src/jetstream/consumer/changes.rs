@@ -5,7 +5,7 @@ use super::config::{self, ConsumerConfig, DeliverPolicy};
 use super::output::Output;
 use super::pending::AckWaits;
 use super::progress::{Ending, Recount, Worker};
-use super::{Action, Consumer, Moment, Side, filter_of, say};
+use super::{Action, Consumer, Moment, Side, filter_of, push_output};
 use crate::advisory::Event;
 use crate::advisory::REMOVED_UNACKED;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
@@ -122,7 +122,7 @@ impl Consumer {
             self.activity.seen(time.now);
         }
         if why.is_reported() {
-            say(
+            push_output(
                 outputs,
                 Action::Event(Event::Terminated {
                     sequence,
@@ -192,7 +192,7 @@ impl Consumer {
                 Some(_) => Event::Paused,
                 None => Event::Resumed,
             };
-            say(outputs, Action::Event(event));
+            push_output(outputs, Action::Event(event));
         }
     }
 
@@ -235,7 +235,7 @@ impl Consumer {
     ///
     /// # Errors
     /// Fails if the deliver policy does not allow `from`.
-    pub fn place_after_reset(
+    pub fn position_after_reset(
         &self,
         from: Option<Sequence>,
         log: &Log,

@@ -55,7 +55,7 @@ impl Claims {
     }
 
     /// Marks every message as at least `Unsure`.
-    pub fn doubt_all(&mut self) {
+    pub fn mark_all_unsure(&mut self) {
         self.unsure = u64::MAX;
     }
 
@@ -91,7 +91,7 @@ impl Consumer {
         let last = claims.last;
         let is_plain = self.cursor.is_prepared() && self.cursor.lasts_end() == 0;
         if !is_plain || self.progress.given_up().overlaps(first, last) {
-            claims.doubt_all();
+            claims.mark_all_unsure();
             return 0;
         }
         let ahead = claims.mask_from(self.cursor.next());

@@ -7,7 +7,7 @@ use super::delivery::ReplySubject;
 use super::output::Output;
 use super::pull_request::PullRequest;
 use super::requests::Requests;
-use super::{Action, Consumer, Interest, Moment, Side, Status, say, say_status};
+use super::{Action, Consumer, Interest, Moment, Side, Status, push_output, send_status};
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
@@ -28,17 +28,17 @@ impl Consumer {
         self.has_other_clients |= !reply.starts_with(BULK_CLIENT_PREFIX.as_bytes());
         let reply = ReplySubject::from(reply);
         let ahead = self.cursor.left() + self.deliverable_deferred();
-        let ahead = ahead + self.progress.pending().again_len() as u64;
+        let ahead = ahead + self.progress.pending().redeliveries_len() as u64;
         let is_prepared = self.is_prepared();
         let Side::Pull(requests) = &mut self.side else {
-            return say_status(outputs, reply, Status::PushBased);
+            return send_status(outputs, reply, Status::PushBased);
         };
         self.activity.pulled(time.now, ahead > 0);
         let request = PullRequest::read(body);
         let checked = request.and_then(|request| request.check(&self.config).map(|()| request));
         let request = match checked {
             Ok(request) => request,
-            Err(status) => return say_status(outputs, reply, status),
+            Err(status) => return send_status(outputs, reply, status),
         };
         if request.no_wait {
             self.activity.seen(time.now);
@@ -47,19 +47,19 @@ impl Consumer {
             && !request.id.is_empty()
             && !pins.renew(&request.id, time.now)
         {
-            return say_status(outputs, reply, Status::PinMismatch);
+            return send_status(outputs, reply, Status::PinMismatch);
         }
         // Until the messages are counted, a no-wait request is queued and decided when its turn
         // comes.
         if is_prepared && let Some(status) = refusal(&request, requests, ahead, interest) {
-            return say_status(outputs, reply, status);
+            return send_status(outputs, reply, status);
         }
         if !requests.make_room(time.now, interest)
             || self.terms.is_short_of_memory && !requests.are_few()
         {
             // A client that expects heartbeats would retry immediately after an error.
             if request.idle_heartbeat.0 <= 0 {
-                say_status(outputs, reply, Status::TooManyWaiting);
+                send_status(outputs, reply, Status::TooManyWaiting);
             }
             return;
         }
@@ -68,13 +68,13 @@ impl Consumer {
     }
 
     /// Rejects a pull request that requires a higher API level.
-    pub fn refuse_level(&self, reply: &[u8], outputs: &mut Vec<Output>) {
+    pub fn reject_api_level(&self, reply: &[u8], outputs: &mut Vec<Output>) {
         let status = match self.side {
             Side::Pull(_) => Status::RequiredApiLevel,
             Side::Push(_) => Status::PushBased,
         };
         if !reply.is_empty() {
-            say_status(outputs, reply.into(), status);
+            send_status(outputs, reply.into(), status);
         }
     }
 
@@ -83,7 +83,7 @@ impl Consumer {
         if let Side::Pull(requests) = &mut self.side
             && let Some(unpinned) = requests.pins.as_mut().and_then(|pins| pins.take("admin"))
         {
-            say(outputs, Action::Event(unpinned));
+            push_output(outputs, Action::Event(unpinned));
         }
     }
 
@@ -101,16 +101,16 @@ impl Consumer {
 
     /// Checks which clients are still subscribed. Call this before a response that reports them or
     /// depends on them.
-    pub fn look_for_clients(&mut self, time: Moment, interest: &mut dyn Interest) {
+    pub fn check_client_interest(&mut self, time: Moment, interest: &mut dyn Interest) {
         match &mut self.side {
-            Side::Pull(requests) => requests.drop_unheard(interest),
-            Side::Push(_) => _ = self.look_for_receiver(time, interest),
+            Side::Pull(requests) => requests.drop_without_interest(interest),
+            Side::Push(_) => _ = self.check_push_interest(time, interest),
         }
     }
 
     /// Checks whether a push consumer's deliver subject has a subscriber. Returns `true` if it has
     /// none.
-    pub fn look_for_receiver(&mut self, time: Moment, interest: &mut dyn Interest) -> bool {
+    pub fn check_push_interest(&mut self, time: Moment, interest: &mut dyn Interest) -> bool {
         if !self.config.is_push() {
             return false;
         }
@@ -167,7 +167,7 @@ impl Consumer {
             Side::Pull(requests) => requests.give_up(to),
             Side::Push(receiver) => receiver.is_listening = false,
         }
-        self.progress.take_back_delivery(sequence, now);
+        self.progress.undo_delivery(sequence, now);
     }
 }
 
@@ -187,7 +187,7 @@ fn refusal(
     }
     if ahead < requests.wanted() {
         // Do not count the demand of clients that have left.
-        requests.drop_unheard(interest);
+        requests.drop_without_interest(interest);
     }
     (ahead < requests.wanted()).then_some(Status::RequestsPending)
 }

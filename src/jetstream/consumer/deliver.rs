@@ -11,8 +11,8 @@ use super::delivery::{Delivery, Recipients, Sequences};
 use super::displaced::MessageCopy;
 use super::output::Output;
 use super::{
-    Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, Side, Status, ack_subject, say,
-    say_ended,
+    Action, Consumer, DeliveryNumbers, Interest, LOW_MEMORY_LIMIT, Moment, Side, Status,
+    ack_subject, push_output, send_end_statuses,
 };
 use std::ops::AddAssign;
 use std::sync::Arc;
@@ -76,7 +76,7 @@ const SLICE: Amount = Amount {
 };
 
 /// Maximum number of pull requests that one slice examines.
-const REQUESTS_A_SLICE: usize = 2048;
+const REQUESTS_PER_SLICE: usize = 2048;
 
 /// A message that can be delivered now.
 struct Candidate {
@@ -99,7 +99,7 @@ pub(super) struct DeliveryFormat {
 impl DeliveryFormat {
     /// Returns the size of the subject, headers and payload as the client receives them.
     #[inline]
-    pub(super) fn shown_size(self, parts: [&[u8]; 3]) -> usize {
+    pub(super) fn delivered_size(self, parts: [&[u8]; 3]) -> usize {
         let [subject, mut headers, payload] = parts.map(<[u8]>::len);
         if self.is_tracked {
             headers = tracked_len(headers);
@@ -112,7 +112,7 @@ impl DeliveryFormat {
         subject + shown
     }
 
-    fn say(
+    fn push_output(
         self,
         message: &Candidate,
         to: &ReplySubject,
@@ -130,7 +130,7 @@ impl DeliveryFormat {
             copy: message.copy.clone(),
             removed: Vec::new(),
         };
-        say(outputs, Action::Deliver(delivery));
+        push_output(outputs, Action::Deliver(delivery));
     }
 }
 
@@ -164,7 +164,7 @@ impl Consumer {
             return Rest::More;
         }
         // Requests still expire and heartbeats are still sent while the count waits for a read.
-        let has_more_due = self.do_due(time, interest, outputs);
+        let has_more_due = self.handle_timeouts(time, interest, outputs);
         let stop = match prepared {
             Rest::Idle if self.orders_keys() => self.deliver_in_order(time, log, interest, outputs),
             Rest::Idle => self.deliver(time, log, interest, outputs),
@@ -182,8 +182,8 @@ impl Consumer {
                 if let Side::Pull(requests) = &mut self.side {
                     if matches!(stop, Stop::End) {
                         let mut ended = Vec::new();
-                        requests.end_impatient(time.now, times_out, &mut ended);
-                        say_ended(&mut ended, outputs);
+                        requests.end_no_wait_requests(time.now, times_out, &mut ended);
+                        send_end_statuses(&mut ended, outputs);
                     }
                     requests.rest();
                 }
@@ -223,7 +223,7 @@ impl Consumer {
     ) -> Stop {
         let search =
             self.progress
-                .tend_keys(&self.cursor, self.terms.is_short_of_memory, log, time.now);
+                .maintain_keys(&self.cursor, self.terms.is_short_of_memory, log, time.now);
         let stop = self.deliver(time, log, interest, outputs);
         self.progress.raise_floor();
         let is_seeking = self.progress.keys().is_some_and(|keys| keys.is_seeking());
@@ -243,7 +243,7 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) -> Stop {
         let mut done = Amount::default();
-        let mut steps = REQUESTS_A_SLICE;
+        let mut steps = REQUESTS_PER_SLICE;
         let slice = log.slice();
         if let Side::Pull(requests) = &mut self.side {
             requests.begin_slice();
@@ -301,29 +301,31 @@ impl Consumer {
         let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred());
         let mut ended = Vec::new();
         match &mut self.side {
-            Side::Push(receiver) => format.say(&candidate, &receiver.subject, None, outputs),
+            Side::Push(receiver) => {
+                format.push_output(&candidate, &receiver.subject, None, outputs)
+            }
             Side::Pull(requests) => {
                 let size = i64::try_from(candidate.size).unwrap_or(i64::MAX);
                 let has = (queued, ack_pending);
                 let chosen = requests.choose(size, has, time.now, interest, steps, &mut ended);
-                say_ended(&mut ended, outputs);
+                send_end_statuses(&mut ended, outputs);
                 let request = match chosen {
                     Ok(request) => request,
                     Err(Rest::More) => return Err(Stop::Rest(Rest::More)),
                     Err(_) => return Err(Stop::End),
                 };
                 if let Some(pinned) = requests.pin(request, time) {
-                    say(outputs, Action::Event(pinned));
+                    push_output(outputs, Action::Event(pinned));
                 }
                 let pin = requests.pins.as_ref().and_then(|pins| pins.id());
-                format.say(&candidate, requests.reply(request), pin, outputs);
+                format.push_output(&candidate, requests.reply(request), pin, outputs);
                 requests.serve(request, size, time.now, &mut ended);
             }
         }
-        self.note_delivery(&candidate, time.now, log);
+        self.record_delivery(&candidate, time.now, log);
         log.meter.count(self.progress.pending().price_of_growth());
-        say_ended(&mut ended, outputs);
-        self.ask_if_half_full(candidate.size, time.now, outputs);
+        send_end_statuses(&mut ended, outputs);
+        self.request_flow_control_if_half_full(candidate.size, time.now, outputs);
         Ok(candidate.size)
     }
 
@@ -335,7 +337,7 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) -> Result<Candidate, Stop> {
         loop {
-            let (sequence, deliveries) = match self.progress.pending().next_again() {
+            let (sequence, deliveries) = match self.progress.pending().next_redelivery() {
                 Some(entry)
                     if entry.deliveries >= self.deliveries_max()
                         || self.is_dead(entry.sequence) =>
@@ -347,7 +349,7 @@ impl Consumer {
                 Some(entry) => (entry.sequence, entry.deliveries),
                 None => (self.next_new(time.now, log)?, 0),
             };
-            let is_again = self.progress.pending().has_again();
+            let is_again = self.progress.pending().has_redeliveries();
             let numbers = |time| DeliveryNumbers {
                 deliveries: u64::from(deliveries) + 1,
                 stream_sequence: sequence,
@@ -358,14 +360,14 @@ impl Consumer {
             let copy = self.displaced.first().filter(|(at, _)| *at == sequence);
             if let Some((_, copy)) = copy {
                 let numbers = numbers(copy.time);
-                let body = self.format().shown_size(copy.parts());
+                let body = self.format().delivered_size(copy.parts());
                 let copy = Some(Arc::clone(copy));
                 return self.when_ready(numbers, body, copy, time.now);
             }
             let (numbers, body) = match log.get(sequence) {
                 Lookup::Ready(message) => {
                     let parts = [message.subject, message.headers(), message.payload()];
-                    (numbers(message.time), self.format().shown_size(parts))
+                    (numbers(message.time), self.format().delivered_size(parts))
                 }
                 Lookup::Reading => return Err(Stop::Rest(Rest::Reading)),
                 Lookup::Gone | Lookup::Damaged if is_again => {
@@ -407,7 +409,7 @@ impl Consumer {
         }
         Ok(Candidate {
             numbers,
-            is_again: self.progress.pending().has_again(),
+            is_again: self.progress.pending().has_redeliveries(),
             size,
             copy,
         })
@@ -415,12 +417,12 @@ impl Consumer {
 
     /// Whether the limit on pending acks is reached.
     pub(super) fn is_full(&self) -> bool {
-        self.room_for_pending() == 0
+        self.pending_capacity() == 0
     }
 
     /// Returns how many more new messages may be delivered before one must be acked.
     #[inline]
-    pub(super) fn room_for_pending(&self) -> u64 {
+    pub(super) fn pending_capacity(&self) -> u64 {
         if !self.awaits_acks() {
             return u64::MAX;
         }
@@ -429,7 +431,7 @@ impl Consumer {
             limit => limit.unsigned_abs(),
         };
         if self.terms.is_short_of_memory {
-            limit = limit.min(FEW as u64);
+            limit = limit.min(LOW_MEMORY_LIMIT as u64);
         }
         limit.saturating_sub(self.progress.pending().len() as u64)
     }
@@ -465,7 +467,7 @@ impl Consumer {
         }
     }
 
-    fn note_delivery(&mut self, candidate: &Candidate, now: Now, log: &Log) {
+    fn record_delivery(&mut self, candidate: &Candidate, now: Now, log: &Log) {
         let DeliveryNumbers {
             deliveries,
             stream_sequence: sequence,
@@ -484,17 +486,22 @@ impl Consumer {
         }
         let deliveries = u32::try_from(deliveries).unwrap_or(u32::MAX);
         let deliveries = self.awaits_acks().then_some(deliveries);
-        self.progress.note_delivery(sequence, deliveries, now);
+        self.progress.record_delivery(sequence, deliveries, now);
     }
 
     /// Charges a delivery to the receiver's flow control window, and sends a flow control request
     /// if the window is half full.
-    pub(super) fn ask_if_half_full(&mut self, size: u64, now: Now, outputs: &mut Vec<Output>) {
+    pub(super) fn request_flow_control_if_half_full(
+        &mut self,
+        size: u64,
+        now: Now,
+        outputs: &mut Vec<Output>,
+    ) {
         if let Side::Push(receiver) = &mut self.side
             && let Some(question) = receiver.sent(size, now)
         {
             let to = ReplySubject::clone(&receiver.subject);
-            self.say_question(to, question, outputs);
+            self.send_flow_control_request(to, question, outputs);
         }
     }
 
@@ -504,18 +511,23 @@ impl Consumer {
             && !self.progress.pending().is_empty()
             && let Side::Push(receiver) = &mut self.side
             && let Some(window) = &mut receiver.window
-            && window.open_question().is_none()
+            && window.outstanding_request().is_none()
         {
             let question = window.ask();
             let to = ReplySubject::clone(&receiver.subject);
-            self.say_question(to, question, outputs);
+            self.send_flow_control_request(to, question, outputs);
         }
     }
 
-    fn say_question(&self, to: ReplySubject, question: u32, outputs: &mut Vec<Output>) {
+    fn send_flow_control_request(
+        &self,
+        to: ReplySubject,
+        question: u32,
+        outputs: &mut Vec<Output>,
+    ) {
         let reply = ack_subject::flow_control(&self.ack_tokens, &self.name, question).into();
         let status = Status::FlowControl;
-        say(outputs, Action::Status { to, reply, status });
+        push_output(outputs, Action::Status { to, reply, status });
     }
 }
 

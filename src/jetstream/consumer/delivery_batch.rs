@@ -13,7 +13,9 @@ use super::deliver::{Amount, DeliveryFormat};
 use super::delivery::{Delivery, Recipients, Sequences};
 use super::delivery::{Outcome, Source};
 use super::requests::Ended;
-use super::{Action, Consumer, DeliveryNumbers, Interest, Output, Side, say, say_ended};
+use super::{
+    Action, Consumer, DeliveryNumbers, Interest, Output, Side, push_output, send_end_statuses,
+};
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
 
@@ -48,7 +50,7 @@ impl<'a> Source<'a> for Plain<'a> {
 }
 
 /// Selects the messages of a batch.
-struct Gatherer<'a> {
+struct BatchBuilder<'a> {
     log: &'a Log,
     format: DeliveryFormat,
     /// The numbers of the first message, except for its sequence and timestamp.
@@ -68,7 +70,7 @@ struct DeliveryBatch {
     amount: Amount,
 }
 
-impl<'a> Gatherer<'a> {
+impl<'a> BatchBuilder<'a> {
     /// Gathers a batch, and returns it together with its recipients.
     #[inline]
     fn share(
@@ -114,7 +116,7 @@ impl<'a> Gatherer<'a> {
                 .numbers
                 .in_batch(amount.messages, sequence, message.time);
             let parts = [message.subject, message.headers(), message.payload()];
-            let size = (self.format.shown_size(parts) + self.ack_length.of(&numbers)) as u64;
+            let size = (self.format.delivered_size(parts) + self.ack_length.of(&numbers)) as u64;
             let taken = offer(size);
             if taken == Taken::No {
                 break;
@@ -156,7 +158,7 @@ impl Consumer {
             return Amount::default();
         };
         let format = self.format();
-        let mut gatherer = Gatherer {
+        let mut gatherer = BatchBuilder {
             log,
             format,
             numbers: DeliveryNumbers {
@@ -204,10 +206,10 @@ impl Consumer {
             let sequences = &batch.sequences;
             if self.awaits_acks() {
                 self.progress
-                    .note_batch(sequences, amount.messages, outcome.late, now)
+                    .record_batch(sequences, amount.messages, outcome.late, now)
             } else {
                 self.progress
-                    .note_batch_without_acks(amount.messages, sequences.last(), now)
+                    .record_batch_without_acks(amount.messages, sequences.last(), now)
             }
             self.activity.delivered(now);
             let count = usize::try_from(amount.messages).expect("a run is short");
@@ -224,9 +226,9 @@ impl Consumer {
                 removed: Vec::new(),
                 releases: format.releases,
             };
-            say(outputs, Action::Deliver(delivery));
-            say_ended(&mut ended, outputs);
-            self.ask_if_half_full(amount.bytes, now, outputs);
+            push_output(outputs, Action::Deliver(delivery));
+            send_end_statuses(&mut ended, outputs);
+            self.request_flow_control_if_half_full(amount.bytes, now, outputs);
         }
         if let Some(sequence) = outcome.searched_to {
             self.cursor.skip_to(sequence);
@@ -240,9 +242,9 @@ impl Consumer {
     fn limits_of_batch(&self, limit: Amount, log: &Log) -> Option<(Amount, Sequence)> {
         let ready = self.deliverable_deferred().min(self.deferred());
         let messages =
-            (limit.messages.min(self.cursor.left() + ready)).min(self.room_for_pending());
+            (limit.messages.min(self.cursor.left() + ready)).min(self.pending_capacity());
         let next = self.cursor.next();
-        if messages == 0 || self.progress.pending().has_again() || self.replay.paces(next) {
+        if messages == 0 || self.progress.pending().has_redeliveries() || self.replay.paces(next) {
             return None;
         }
         // A copy must be delivered in stream order among the stored messages.

@@ -5,7 +5,8 @@ use super::activity::Retry;
 use super::delivery::ReplySubject;
 use super::output::Output;
 use super::{
-    Action, Consumer, Interest, Moment, Side, Status, ack_subject, say, say_ended, say_status,
+    Action, Consumer, Interest, Moment, Side, Status, ack_subject, push_output, send_end_statuses,
+    send_status,
 };
 use crate::advisory::Event;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
 /// Maximum number of expired ack waits that one slice handles.
-const EXPIRIES_A_SLICE: usize = 256;
+const EXPIRIES_PER_SLICE: usize = 256;
 /// A delivery that is held back for the log uses up at most `1 / HELD_PART` of its ack wait.
 const HELD_PART: u32 = 10;
 const RENEW_EVERY_MIN: Duration = Duration::from_millis(1);
@@ -27,13 +28,13 @@ impl Consumer {
             Side::Push(_) => Now::NEVER,
         };
         let paused_until = self.paused_until.unwrap_or(Now::NEVER);
-        let note_due = self.note_due().unwrap_or(Now::NEVER);
+        let save_deadline = self.save_deadline().unwrap_or(Now::NEVER);
         let times = [
             self.progress.pending().next_due(self.progress.waits()),
             side,
             self.not_before.unwrap_or(Now::NEVER),
             paused_until,
-            note_due,
+            save_deadline,
             self.progress.ledger().next_time(),
             self.activity.next_look(),
             self.inactive_at(),
@@ -64,7 +65,7 @@ impl Consumer {
     }
 
     /// Handles the timers that have expired. Returns `true` if more may be due.
-    pub(super) fn do_due(
+    pub(super) fn handle_timeouts(
         &mut self,
         time: Moment,
         interest: &mut dyn Interest,
@@ -72,17 +73,17 @@ impl Consumer {
     ) -> bool {
         let now = time.now;
         if self.paused_until.take_if(|until| *until <= now).is_some() {
-            say(outputs, Action::Event(Event::Resumed));
+            push_output(outputs, Action::Event(Event::Resumed));
         }
         if let Some(lost) = self.progress.ledger_mut().take_event(now) {
-            say(outputs, Action::Event(lost));
+            push_output(outputs, Action::Event(lost));
         }
-        let later = self.inherited.len().saturating_sub(EXPIRIES_A_SLICE);
+        let later = self.inherited.len().saturating_sub(EXPIRIES_PER_SLICE);
         let mut due: Vec<_> = self.inherited.drain(later..).rev().collect();
         if due.is_empty() {
             self.progress
                 .pending()
-                .due(now, self.progress.waits(), EXPIRIES_A_SLICE, &mut due);
+                .due(now, self.progress.waits(), EXPIRIES_PER_SLICE, &mut due);
         } else if later == 0 {
             self.inherited = Vec::new();
         }
@@ -96,15 +97,15 @@ impl Consumer {
             if entry.is_some_and(|it| it.ack_deadline(self.progress.waits()).is_some()) {
                 self.activity.retried(Retry::AckWait, now);
             }
-            self.deliver_again(*sequence, now, outputs);
+            self.queue_redelivery(*sequence, now, outputs);
         }
-        self.do_due_of_clients(now, interest, outputs);
+        self.handle_client_timeouts(now, interest, outputs);
         self.note_waiting(now);
         if self.inactive_at() <= now {
             self.activity.seen(now);
-            say(outputs, Action::DeleteInactive);
+            push_output(outputs, Action::DeleteInactive);
         }
-        due.len() >= EXPIRIES_A_SLICE
+        due.len() >= EXPIRIES_PER_SLICE
     }
 
     /// Updates the inactivity timer with whether any pull requests are waiting.
@@ -113,7 +114,7 @@ impl Consumer {
         self.activity.set_waiting(is_waiting, now);
     }
 
-    fn do_due_of_clients(
+    fn handle_client_timeouts(
         &mut self,
         now: Now,
         interest: &mut dyn Interest,
@@ -121,16 +122,16 @@ impl Consumer {
     ) {
         let mut heartbeats = Vec::new();
         let mut ended = Vec::new();
-        let is_full = self.is_full() && !self.progress.pending().has_again();
+        let is_full = self.is_full() && !self.progress.pending().has_redeliveries();
         match &mut self.side {
             Side::Pull(requests) => {
                 let pins = requests.pins.as_mut().filter(|pins| pins.ends_at() <= now);
                 if let Some(unpinned) = pins.and_then(|pins| pins.take("timeout")) {
-                    say(outputs, Action::Event(unpinned));
+                    push_output(outputs, Action::Event(unpinned));
                 }
                 requests.wake(now, is_full, interest, &mut heartbeats, &mut ended);
                 if self.activity.next_look() <= now {
-                    requests.drop_until_heard(interest);
+                    requests.drop_until_interest(interest);
                 }
             }
             Side::Push(receiver) if receiver.is_listening && receiver.next_heartbeat <= now => {
@@ -139,11 +140,11 @@ impl Consumer {
             }
             Side::Push(_) => {}
         }
-        say_ended(&mut ended, outputs);
+        send_end_statuses(&mut ended, outputs);
         if !heartbeats.is_empty() {
             let heartbeat = self.heartbeat();
             for to in heartbeats {
-                say_status(outputs, to, heartbeat.clone());
+                send_status(outputs, to, heartbeat.clone());
             }
             self.ask_for_acks(outputs);
         }
@@ -154,7 +155,7 @@ impl Consumer {
             Side::Push(receiver) => receiver
                 .window
                 .as_ref()
-                .and_then(|window| window.open_question()),
+                .and_then(|window| window.outstanding_request()),
             Side::Pull(_) => None,
         };
         let subject = |question| ack_subject::flow_control(&self.ack_tokens, &self.name, question);

@@ -108,7 +108,7 @@ pub use accounting::{LOST_WORK_PREFIX, lost_work_of};
 pub use ack_subject::{
     AckForm, AckTemplate, ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control,
 };
-pub use activity::{LOOK_EVERY_MIN, LastActive};
+pub use activity::{INTEREST_CHECK_INTERVAL_MIN, LastActive};
 pub use bulk::{BULK_CLIENT_PREFIX, Bulk};
 pub use changes::Removal;
 pub use claims::{Claim, Claims};
@@ -208,9 +208,9 @@ pub const OWN_BYTES: usize = 2560;
 pub const USUAL_BYTES: usize = OWN_BYTES + 1024;
 
 /// The limit on a consumer's pending messages, and on its waiting requests, while memory is short.
-const FEW: usize = 32;
+const LOW_MEMORY_LIMIT: usize = 32;
 /// The limit on the total size of those requests' reply subjects.
-const FEW_REPLY_BYTES: usize = 2 << 10;
+const LOW_MEMORY_REPLY_BYTES: usize = 2 << 10;
 
 /// One consumer of a stream.
 #[derive(Debug)]
@@ -486,7 +486,7 @@ impl Consumer {
     }
 
     /// Returns the counters at `time`. Departed clients are counted until
-    /// [`Consumer::look_for_clients`] is called.
+    /// [`Consumer::check_client_interest`] is called.
     pub fn counts(&self, time: Moment) -> ConsumerCounts {
         let mut delivered = self.progress.delivered();
         if delivered.stream_sequence == 0 {
@@ -535,7 +535,7 @@ impl Consumer {
         if let Side::Pull(requests) = &mut self.side {
             let mut ended = Vec::new();
             requests.end_all(status, &mut ended);
-            say_ended(&mut ended, outputs);
+            send_end_statuses(&mut ended, outputs);
         }
     }
 
@@ -638,26 +638,26 @@ fn filter_of(config: &ConsumerConfig) -> Filter {
 }
 
 /// Queues an output that does not have to wait for the log to be durable.
-fn say(outputs: &mut Vec<Output>, action: Action) {
+fn push_output(outputs: &mut Vec<Output>, action: Action) {
     outputs.push(Output {
         waits_for: Position::default(),
         action,
     });
 }
 
-fn say_status(outputs: &mut Vec<Output>, to: ReplySubject, status: Status) {
+fn send_status(outputs: &mut Vec<Output>, to: ReplySubject, status: Status) {
     let reply = Box::default();
-    say(outputs, Action::Status { to, reply, status });
+    push_output(outputs, Action::Status { to, reply, status });
 }
 
 /// Queues the final status for each pull request in `ended`.
 #[inline]
-fn say_ended(ended: &mut Vec<requests::Ended>, outputs: &mut Vec<Output>) {
+fn send_end_statuses(ended: &mut Vec<requests::Ended>, outputs: &mut Vec<Output>) {
     if ended.is_empty() {
         return;
     }
     for (to, status) in ended.drain(..) {
-        say_status(outputs, to, status);
+        send_status(outputs, to, status);
     }
 }
 

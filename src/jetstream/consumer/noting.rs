@@ -11,7 +11,7 @@ use trunkline_log::{Log, Position};
 impl Consumer {
     /// Returns the deadline for calling [`Consumer::note`]. It may be called earlier, if the log is
     /// about to write anyway.
-    pub fn note_due(&self) -> Option<Now> {
+    pub fn save_deadline(&self) -> Option<Now> {
         let of_progress = self.progress.record_due(&self.cursor);
         match self.progress.ledger().save_due() {
             None => of_progress,
@@ -50,7 +50,7 @@ impl Consumer {
     }
 
     /// Like `note`, but writes the full state, for a log that may have none of it.
-    pub fn note_whole(&mut self, log: &mut Log, now: Now, outputs: &mut Vec<Output>) {
+    pub fn save_full_state(&mut self, log: &mut Log, now: Now, outputs: &mut Vec<Output>) {
         self.progress.record_whole(now);
         self.note(log, outputs);
     }
@@ -71,7 +71,7 @@ impl Consumer {
     /// Whether deliveries are written to the log immediately, for the other replicas or for per-key
     /// ordering. A feed detects repeated deliveries by itself.
     #[inline]
-    pub fn notes_deliveries(&self, is_replicated: bool) -> bool {
+    pub fn logs_deliveries(&self, is_replicated: bool) -> bool {
         let is_shared = is_replicated && self.config.num_replicas != 1;
         is_shared && (self.awaits_acks() || !self.config.direct) || self.orders_keys()
     }

@@ -28,14 +28,14 @@ pub(super) struct Window {
     bytes_max: u64,
     /// The bytes sent and not yet covered by a response.
     sent: u64,
-    question: Option<Question>,
+    question: Option<FlowControlRequest>,
     next_number: u32,
     /// Whether the receiver is a mirror or source, which gets a heartbeat every second.
     is_of_feed: bool,
 }
 
 #[derive(Debug)]
-struct Question {
+struct FlowControlRequest {
     number: u32,
     /// The bytes that the response will cover.
     covers: u64,
@@ -147,7 +147,7 @@ impl Window {
     pub(super) fn ask(&mut self) -> u32 {
         let number = self.next_number;
         self.next_number = number.wrapping_add(1);
-        self.question = Some(Question {
+        self.question = Some(FlowControlRequest {
             number,
             covers: self.sent,
             is_overdue: false,
@@ -156,13 +156,13 @@ impl Window {
     }
 
     /// Returns the number of the outstanding flow control request.
-    pub(super) fn open_question(&self) -> Option<u32> {
+    pub(super) fn outstanding_request(&self) -> Option<u32> {
         self.question.as_ref().map(|question| question.number)
     }
 
     /// Handles a flow control response. Returns whether it matches the outstanding request.
     pub(super) fn answered(&mut self, number: u32) -> bool {
-        let is_it = |question: &mut Question| question.number == number;
+        let is_it = |question: &mut FlowControlRequest| question.number == number;
         let Some(question) = self.question.take_if(is_it) else {
             return false;
         };

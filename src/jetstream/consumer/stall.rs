@@ -11,7 +11,7 @@ use trunkline_log::{Log, Sequence};
 
 /// A consumer that lacks clients or acks for less than this is considered busy, not stalled,
 /// however short its own timeouts are.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 /// A batch worker pulls, finishes its messages and disconnects. It counts as missing only if it has
 /// not returned within this time.
 pub const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(5 * 60);
@@ -38,7 +38,7 @@ impl Consumer {
         if let Some(Err(why)) = &self.owner_verdict {
             return Some(Stall::Forbidden(why.clone()));
         }
-        if let Some(refusal) = self.dead_letter_refusal() {
+        if let Some(refusal) = self.dead_letter_failure() {
             return Some(Stall::DeadLetters(refusal.text().to_owned()));
         }
         if self.paused_until.is_some_and(|until| until > now) {
@@ -58,16 +58,17 @@ impl Consumer {
             .map_or(0, |first| first.deliveries);
         // A job may take the whole ack wait, during which its worker is silent.
         let ack_wait = self.progress.waits().after(deliveries.max(1));
-        let patience = PATIENCE.max(ack_wait.unwrap_or_default());
+        let patience = STALL_THRESHOLD.max(ack_wait.unwrap_or_default());
         let silent = acked.min(now.since(self.activity.last_nak()));
         let last_retry = self.activity.last_retry();
         let is_overdue = last_retry == Some(Retry::AckWait)
             && self.progress.pending().redelivered() > 0
             && silent >= patience;
         let has_work = self.cursor.left() + self.deliverable_deferred() > 0
-            || self.progress.pending().has_again();
+            || self.progress.pending().has_redeliveries();
         // Clients do not pull while they are processing messages.
-        let is_worked_on = self.progress.pending().len() > self.progress.pending().again_len();
+        let is_worked_on =
+            self.progress.pending().len() > self.progress.pending().redeliveries_len();
         if has_work && !has_client && !is_worked_on && delivered.min(acked) >= patience {
             (!self.is_between_batches(now)).then_some(Stall::NoClient)
         } else if has_work && is_window_closed && delivered.min(acked) >= patience {
@@ -76,7 +77,7 @@ impl Consumer {
             Some(Stall::AckPending)
         } else if self.progress.pending().redelivered() * 2 > self.progress.pending().len()
             && self.is_beyond_retries(deliveries)
-            && acked >= PATIENCE
+            && acked >= STALL_THRESHOLD
         {
             let is_planned = last_retry == Some(Retry::DelayedNak) || self.config.max_deliver > 0;
             Some(Stall::Redelivering {
@@ -111,7 +112,7 @@ impl Consumer {
         }
         let deliveries = first.deliveries;
         let is_failing = self.is_beyond_retries(deliveries)
-            && now.since(self.first_pending_seen.get().1) >= PATIENCE;
+            && now.since(self.first_pending_seen.get().1) >= STALL_THRESHOLD;
         (is_failing && !self.is_dead(first.sequence)).then_some(Stall::AckFloor { deliveries })
     }
 

@@ -9,7 +9,7 @@ use trunkline_base::failures::{Failure, Outcome, Reason};
 
 impl StreamView<'_> {
     /// Publishes advisories for the atomic batches that the stream has abandoned.
-    fn tell_of_batches(&mut self, clients: &mut dyn Interest) {
+    fn publish_batch_advisories(&mut self, clients: &mut dyn Interest) {
         while let Some(open) = self.slot.as_open_mut()
             && let Some((batch, reason)) = open.stream.intake().next_abandoned_batch()
         {
@@ -28,9 +28,9 @@ impl StreamView<'_> {
     }
 
     /// Publishes advisories for the events of a stream's consumers, batches, transfers and losses.
-    pub(super) fn tell_of_consumers(&mut self, clients: &mut dyn Interest) {
-        self.tell_of_batches(clients);
-        self.tell_of_transfers(clients);
+    pub(super) fn publish_consumer_advisories(&mut self, clients: &mut dyn Interest) {
+        self.publish_batch_advisories(clients);
+        self.publish_transfer_advisories(clients);
         let losses = self
             .slot
             .as_open_mut()

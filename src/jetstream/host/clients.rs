@@ -104,7 +104,7 @@ impl StreamView<'_> {
             && let Ok(name) = std::str::from_utf8(address.consumer)
             && let Some(open) = self.slot.as_open_mut()
         {
-            (open.stream).tell_consumer(name, time, |consumer, _, outputs| {
+            (open.stream).with_consumer(name, time, |consumer, _, outputs| {
                 consumer.flow_control_answered(question, handled, time, outputs);
             });
             self.touch();

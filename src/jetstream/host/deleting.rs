@@ -75,7 +75,7 @@ impl StreamView<'_> {
             State::Deleting(_) | State::Deleted => unreachable!("a stream is deleted once"),
         };
         self.context.interests.set((self.key, Role::Messages), &[]);
-        self.follow_state();
+        self.sync_subscriptions();
         self.end_start();
         self.context.usage.settle();
         self.remove_log(log, answers, deletion_reply);

@@ -11,7 +11,7 @@ use crate::stream::{Publication, Quota, Rest, StreamEffect, StreamSubscription};
 
 impl StreamView<'_> {
     /// Passes a message from one of the stream's own subscriptions to the stream.
-    pub(super) fn take_on_subscription(
+    pub(super) fn handle_subscription_message(
         &mut self,
         subscription: StreamSubscription,
         message: &Publication<'_>,
@@ -26,16 +26,18 @@ impl StreamView<'_> {
             let room = self.context.room(open, Some(message));
             open.stream
                 .feeds()
-                .take_from_origin(id, message, &room, time);
+                .handle_origin_message(id, message, &room, time);
         } else if let StreamSubscription::FeedAnswers(id) = subscription {
-            open.stream.feeds().take_answer_of_origin(id, message, time);
+            open.stream
+                .feeds()
+                .handle_origin_response(id, message, time);
         } else if let StreamSubscription::Service(subscription) = subscription {
             let mut room = Quota::UNLIMITED;
             if subscription.traffic == Traffic::Copies {
                 // The service may store the message several times.
                 room = self.context.room(open, None);
             }
-            open.stream.service_runner().take_for_service(
+            open.stream.service_runner().handle_service_message(
                 subscription,
                 message,
                 &room,
@@ -47,15 +49,15 @@ impl StreamView<'_> {
                 return;
             }
         } else if subscription == StreamSubscription::ConsistentOrigin {
-            open.stream.feeds().hear_of_consistent_origin(time);
+            open.stream.feeds().handle_consistent_origin(time);
         } else if subscription == StreamSubscription::DeadLetters {
             open.stream
                 .dispatcher()
-                .take_for_dead_letters(message, time);
+                .handle_dead_letter_ack(message, time);
         } else {
             open.stream
                 .transfers()
-                .take_for_transfer(subscription, message, time);
+                .handle_transfer_message(subscription, message, time);
         }
         self.touch();
     }
@@ -174,7 +176,7 @@ impl StreamView<'_> {
     }
 
     /// Publishes advisories for the stream's backups and its restore.
-    pub(super) fn tell_of_transfers(&mut self, clients: &mut dyn Interest) {
+    pub(super) fn publish_transfer_advisories(&mut self, clients: &mut dyn Interest) {
         while let Some(event) = self
             .slot
             .as_open_mut()

@@ -19,7 +19,7 @@ use crate::errors::ApiError;
 use crate::failures;
 use crate::ids::StreamId;
 use crate::restored::Outage;
-use crate::stream::{Publication, publish_refusal};
+use crate::stream::{Publication, publish_error_ack};
 use trunkline_base::clock::Now;
 
 /// The response to a pull request or a direct get.
@@ -63,7 +63,7 @@ impl StreamView<'_> {
         if !is_known {
             self.report_failure();
         }
-        self.follow_state();
+        self.sync_subscriptions();
         self.context.scheduler.busy.add(self.key);
         self.end_start();
     }
@@ -128,7 +128,7 @@ impl StreamHost {
         let subjects = entry.config.served_subjects();
         self.context.interests.set((key, Role::Messages), subjects);
         closed.entry = entry;
-        self.view(key).follow_state();
+        self.view(key).sync_subscriptions();
         self.view(key).load();
     }
 }
@@ -144,7 +144,7 @@ pub(super) fn refuse_message(
     let failure = failure.of_message(message.subject.as_bytes(), message.reply);
     responder.failures.add(failure);
     if !config.no_ack {
-        let payload = publish_refusal(&config.name, &error);
+        let payload = publish_error_ack(&config.name, &error);
         responder.answer(message.reply, b"", &payload);
     }
 }

@@ -100,8 +100,10 @@ impl StreamHost {
     #[cold]
     pub(super) fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
         let (key, role) = match self.context.interests.get(id) {
-            None => return self.take_late(id, message),
-            Some((key, Role::Orphans)) => return self.context.take_orphan(key, message),
+            None => return self.handle_late_message(id, message),
+            Some((key, Role::Orphans)) => {
+                return self.context.handle_orphaned_request(key, message);
+            }
             Some((_, Role::Front)) => {
                 let responder = &mut self.context.responder;
                 if let Some(call) = Call::of(&responder.without_domain(message.subject.as_bytes()))

@@ -10,7 +10,7 @@ impl StreamHost {
     /// Passes `first`, and as much of its batch as the stream accepts. Rejects `first` if the
     /// stream is offline.
     #[inline]
-    pub(super) fn take_gets<'a>(
+    pub(super) fn handle_direct_gets<'a>(
         &mut self,
         key: u32,
         first: &Publication<'a>,
@@ -19,7 +19,7 @@ impl StreamHost {
     ) {
         let mut view = self.streams.view(key, &mut self.context);
         // If the first get need not wait for entries, neither do the others.
-        if (self.replicas.as_mut()).is_some_and(|all| all[key].put_off_read(&mut view, first)) {
+        if (self.replicas.as_mut()).is_some_and(|all| all[key].defer_direct_get(&mut view, first)) {
             return;
         }
         view.answer_gets(first, rest, clients);

@@ -53,16 +53,16 @@ impl StreamHost {
             return self.take(id, first, clients);
         };
         match role {
-            Role::Messages => self.take_publishes(key, first, rest, clients),
-            Role::Acks | Role::NewerAcks => self.take_acks(key, role, first, rest, clients),
-            Role::DirectGets => self.take_gets(key, first, rest, clients),
+            Role::Messages => self.handle_publishes(key, first, rest, clients),
+            Role::Acks | Role::NewerAcks => self.handle_acks(key, role, first, rest, clients),
+            Role::DirectGets => self.handle_direct_gets(key, first, rest, clients),
             _ => self.handle(key, role, first, clients),
         }
     }
 
     /// Passes a batch of acks to the consumers of an open stream.
     #[inline]
-    fn take_acks<'a>(
+    fn handle_acks<'a>(
         &mut self,
         key: u32,
         role: Role,

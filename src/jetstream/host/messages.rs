@@ -44,7 +44,7 @@ pub(super) enum ToHost {
     /// Confirmed with [`ToFront::Changed`].
     Change(StreamId, Change),
     /// The host responds to the client.
-    Ask(StreamId, Question, Forwarded),
+    Ask(StreamId, ForwardReason, Forwarded),
     /// Renames the stream to the name found in its files.
     Rename(StreamId, Box<Entry>),
     /// Answered with [`ToFront::Surveyed`].
@@ -70,7 +70,7 @@ pub(super) enum Change {
 
 /// Why a request is sent to a stream's host. The request waits there while the stream loads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Question {
+pub(super) enum ForwardReason {
     /// The stream handles the request.
     Request,
     /// A create request that matches the existing stream.
@@ -90,10 +90,10 @@ pub(super) enum ToFront {
     /// Returns a request after the stream has opened or failed. Its [`Status`] has already been
     /// sent.
     Returned(StreamId, Forwarded),
-    /// The host has rejected a `Question::Load` request for the named stream, and will not return
-    /// it.
+    /// The host has rejected a `ForwardReason::Load` request for the named stream, and will not
+    /// return it.
     Refused(StreamId, String),
-    Surveyed(u64, Box<Figures>),
+    Surveyed(u64, Box<HostStats>),
     /// The host has received this many more bytes of [`ToHost::Ask`].
     Taken(usize),
     /// The restore of the named stream has failed. The front then deletes it.
@@ -119,7 +119,7 @@ pub(super) struct Status {
 
 /// One host's contribution to a list or to account info.
 #[derive(Debug, Default)]
-pub(super) struct Figures {
+pub(super) struct HostStats {
     pub(super) streams: Vec<StreamInfo>,
     pub(super) used: Used,
     pub(super) requests: ApiCounts,

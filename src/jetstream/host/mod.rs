@@ -132,7 +132,7 @@ use crate::api::Server;
 use crate::catalog::Claimed;
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, Moment};
-use crate::file_work::{WalNews, WalRequest};
+use crate::file_work::{WalEvent, WalRequest};
 use crate::ids::{LogId, StreamId};
 use crate::interest::InterestId;
 use crate::restored::Restored;
@@ -564,7 +564,7 @@ impl JetStreamAccount {
             .for_each(give);
     }
 
-    pub fn hear_wal(&mut self, stream: StreamId, news: WalNews) {
+    pub fn hear_wal(&mut self, stream: StreamId, news: WalEvent) {
         self.host.hear_wal(stream, news);
     }
 

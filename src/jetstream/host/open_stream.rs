@@ -87,17 +87,17 @@ impl OpenStream {
         self.stream.fit_segments(room);
         let has_renewed = self.stream.renew_outdated_state();
         let has_more = self.stream.run(room, time) == Rest::More;
-        self.held_back_since = if self.stream.is_amid_change() {
+        self.held_back_since = if self.stream.has_change_in_progress() {
             self.held_back_since.min(time.now)
         } else {
             Now::NEVER
         };
         if self.held_back_since.after(HELD_BACK_MAX) <= time.now {
-            return has_renewed || has_more || self.stream.can_go_on_with_change();
+            return has_renewed || has_more || self.stream.can_continue_change();
         }
         let consumers_have_more =
             self.stream.dispatcher().run_consumers(time, clients) == Rest::More;
-        has_renewed || has_more || consumers_have_more || self.stream.can_go_on_with_change()
+        has_renewed || has_more || consumers_have_more || self.stream.can_continue_change()
     }
 
     /// Returns an alert for the operator if reads have found new corruption.
@@ -157,7 +157,7 @@ impl OpenStream {
     /// Flushes because this replica's group has quiesced, subject to a rate limit.
     pub(super) fn flush_on_quiesce(&mut self, now: Now) {
         if self.flush_at < Now::NEVER
-            && !self.stream.log().files().has_batch_out()
+            && !self.stream.log().files().has_batch_in_flight()
             && self.quiescent_flushes.take(now)
         {
             self.flush_soon();
@@ -175,10 +175,10 @@ impl OpenStream {
     ) -> Option<Now> {
         if now == Now::NEVER {
             self.stream.finish_changes();
-            self.stream.note_positions();
+            self.stream.save_positions();
             self.stream.log_mut().upkeep().mark_end();
         }
-        self.stream.note_positions();
+        self.stream.save_positions();
         let stream = &self.stream;
         let frees_full_disk = stream.is_disk_full() && stream.log().files().has_empty_files();
         // A replica's responses wait for its Raft log, not for these files.
@@ -194,9 +194,9 @@ impl OpenStream {
             || is_awaited
             || self.flush_at <= now
             || frees_full_disk;
-        let is_amid_change = stream.is_amid_change();
+        let has_change_in_progress = stream.has_change_in_progress();
         let log = self.stream.log_mut();
-        log.hold_back_commit_batches(is_amid_change || is_delayed && !log.is_replicated());
+        log.hold_back_commit_batches(has_change_in_progress || is_delayed && !log.is_replicated());
         let end = log.changed();
         if is_due && log.written() < end {
             log.flush();

@@ -21,7 +21,7 @@ impl StreamHost {
     /// Passes `first`, and as much of its batch as the stream accepts. Rejects `first` if the
     /// stream is offline.
     #[inline]
-    pub(super) fn take_publishes<'a>(
+    pub(super) fn handle_publishes<'a>(
         &mut self,
         key: u32,
         first: &Publication<'a>,

@@ -5,7 +5,7 @@ use super::context::HostContext;
 use super::deletions::DeletionReply;
 use super::failed::OFFLINE_STATUS;
 use super::interests::Role;
-use super::messages::{Change, Forwarded, Question, TAKEN_STEP, ToFront, ToHost};
+use super::messages::{Change, ForwardReason, Forwarded, TAKEN_STEP, ToFront, ToHost};
 use super::open_stream::OpenStream;
 use super::slot::{Queued, State, StreamSlot};
 use super::stream_host::StreamHost;
@@ -46,7 +46,7 @@ impl StreamHost {
                     self.context.send_to_front(confirmation);
                 }
             }
-            ToHost::Order(order) => self.take_command(order, clients),
+            ToHost::Order(order) => self.handle_coordinator_command(order, clients),
             ToHost::Move(id, step) => {
                 let replicas = self.replicas.as_deref_mut();
                 self.moves
@@ -68,7 +68,7 @@ impl StreamHost {
     fn take_question(
         &mut self,
         id: StreamId,
-        question: Question,
+        question: ForwardReason,
         request: Forwarded,
         clients: &mut dyn Interest,
     ) {
@@ -93,7 +93,7 @@ impl StreamHost {
             None => STREAM_NOT_FOUND,
         };
         self.context.refuse_forwarded(&request, error);
-        if question == Question::Load {
+        if question == ForwardReason::Load {
             let subject = request.message.get().subject;
             let subject = self.context.responder.without_domain(subject.as_bytes());
             let name = call_of(&subject).stream.to_owned();
@@ -206,20 +206,20 @@ impl StreamView<'_> {
     /// Passes a forwarded request to its stream, or rejects it if the stream is not open.
     pub(super) fn answer_question(
         &mut self,
-        question: Question,
+        question: ForwardReason,
         request: Forwarded,
         clients: &mut dyn Interest,
     ) {
         let message = request.message.get();
         match question {
-            Question::Request => {
+            ForwardReason::Request => {
                 let audited = request.audited.as_deref();
                 self.request_by(request.actor.as_deref(), &message, audited, clients);
             }
             // Outside a cluster, nats-server also sets `did_create` for a stream that already
             // existed.
-            Question::Show => self.show(&request, true),
-            Question::Load => {
+            ForwardReason::Show => self.show(&request, true),
+            ForwardReason::Load => {
                 self.announce_open();
                 let id = self.slot.id;
                 self.context.send_to_front(ToFront::Returned(id, request));

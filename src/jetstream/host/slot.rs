@@ -12,7 +12,7 @@
 
 use super::backlog::{Backlog, QueuedMessage};
 use super::deletions::Deleting;
-use super::messages::{Forwarded, Question};
+use super::messages::{ForwardReason, Forwarded};
 use super::open_failure::{Failure, Salvage};
 use super::open_stream::OpenStream;
 use super::unloaded::Unloaded;
@@ -108,7 +108,7 @@ pub(super) enum Cause {
 pub(super) enum Queued {
     /// A message for one of the stream's subscriptions.
     Message(InterestId, QueuedMessage),
-    Forwarded(Question, Forwarded),
+    Forwarded(ForwardReason, Forwarded),
 }
 
 /// The values that a stream adds to its host's tally.

@@ -10,7 +10,7 @@ use trunkline_base::failures::{Failure, kept};
 
 /// The outlet for one stream. It counts the messages, and intercepts the responses to audited
 /// requests.
-struct Speaker<'a, O> {
+struct StreamOutlet<'a, O> {
     outlet: &'a mut O,
     responder: &'a mut Responder,
     stream: &'a str,
@@ -18,7 +18,7 @@ struct Speaker<'a, O> {
     messages: u64,
 }
 
-impl<O: Outlet> Speaker<'_, O> {
+impl<O: Outlet> StreamOutlet<'_, O> {
     #[cold]
     fn end_audit(&mut self, ticket: &[u8], headers: &[u8], payload: &[u8]) {
         self.responder.end_audit(ticket, headers, payload);
@@ -26,7 +26,7 @@ impl<O: Outlet> Speaker<'_, O> {
     }
 }
 
-impl<O: Outlet> Outlet for Speaker<'_, O> {
+impl<O: Outlet> Outlet for StreamOutlet<'_, O> {
     #[inline]
     fn send(&mut self, message: &Outgoing<'_>) -> bool {
         if self.has_audits && is_ticket(message.to) {
@@ -61,7 +61,7 @@ impl StreamHost {
             let Some((stream, open)) = slot.name_and_open() else {
                 continue;
             };
-            let mut speaker = Speaker {
+            let mut speaker = StreamOutlet {
                 stream,
                 has_audits: responder.audits.have_begun(),
                 outlet: &mut *outlet,

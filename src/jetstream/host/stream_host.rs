@@ -8,7 +8,7 @@
 use crate::api::{Call, Kind, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
-use crate::file_work::{WalNews, WalRequest};
+use crate::file_work::{WalEvent, WalRequest};
 use crate::host::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
 use crate::host::context::HostContext;
 use crate::host::interests::Role;
@@ -105,7 +105,7 @@ impl StreamHost {
         clients: &mut dyn Interest,
     ) {
         let Some((key, role)) = self.context.interests.get(id) else {
-            return self.take_late(id, message);
+            return self.handle_late_message(id, message);
         };
         if role.is_of_cluster() && !self.joins_backlog(key, role, message) {
             return self.handle_of_cluster(key, role, message, clients);
@@ -145,9 +145,9 @@ impl StreamHost {
     /// may want a published message, but nobody else responds to a pull request, a direct get or an
     /// ack.
     #[cold]
-    pub(super) fn take_late(&mut self, id: InterestId, message: &Publication<'_>) {
+    pub(super) fn handle_late_message(&mut self, id: InterestId, message: &Publication<'_>) {
         if let Some(retired) = self.context.retired(id) {
-            return self.context.take_retired(retired, message);
+            return self.context.handle_retired_message(retired, message);
         }
         let subject = self
             .context
@@ -183,11 +183,13 @@ impl StreamHost {
     ) {
         let mut view = self.streams.view(key, &mut self.context);
         match role {
-            Role::Messages => self.take_publishes(key, message, &mut std::iter::empty(), clients),
+            Role::Messages => self.handle_publishes(key, message, &mut std::iter::empty(), clients),
             Role::Requested(subscription) => {
-                view.take_on_subscription(subscription, message, clients)
+                view.handle_subscription_message(subscription, message, clients)
             }
-            Role::DirectGets => self.take_gets(key, message, &mut std::iter::empty(), clients),
+            Role::DirectGets => {
+                self.handle_direct_gets(key, message, &mut std::iter::empty(), clients)
+            }
             Role::Pulls => {
                 if let Some(replicas) = &mut self.replicas {
                     replicas[key].note_pull(message, view.context.responder.time.now);
@@ -244,7 +246,7 @@ impl StreamHost {
                     None if self.context.retired(id).is_some()
                         || self.is_shared_get(&message.get()) =>
                     {
-                        self.take_late(id, &message.get())
+                        self.handle_late_message(id, &message.get())
                     }
                     None => self.context.responder.no_responders(&message.get()),
                 },
@@ -381,7 +383,7 @@ impl StreamHost {
                 State::Open(open)
                     if slot.is_leaving
                         && !self.context.scheduler.is_stopping
-                        && !open.stream.log().files().has_unflushed_answers() => {}
+                        && !open.stream.log().files().has_unsynced_acks() => {}
                 State::Open(open) | State::Recovering(open) => {
                     let is_delayed = now < Now::NEVER && self.context.commit_delay.holds(slot.id);
                     let later = open.take_orders(now, is_delayed, &mut orders);
@@ -416,16 +418,16 @@ impl StreamHost {
         }
     }
 
-    pub(super) fn hear_wal(&mut self, stream: StreamId, news: WalNews) {
+    pub(super) fn hear_wal(&mut self, stream: StreamId, news: WalEvent) {
         let Some(key) = self.streams.key_of(stream) else {
             return;
         };
         match news {
-            WalNews::Member(news) => {
+            WalEvent::Member(news) => {
                 let replicas = self.replicas.as_mut().expect("the host is in a cluster");
                 replicas[key].hear_wal(&mut self.streams.view(key, &mut self.context), news);
             }
-            WalNews::Left => self.moves.ask_front(&self.streams, &mut self.context, key),
+            WalEvent::Left => self.moves.ask_front(&self.streams, &mut self.context, key),
         }
     }
 

@@ -9,7 +9,7 @@ use trunkline_base::subject::leaders::badge_of;
 impl StreamView<'_> {
     /// Subscribes to the pull requests, acks and direct gets that the stream handles in its current
     /// state.
-    pub(super) fn follow_state(&mut self) {
+    pub(super) fn sync_subscriptions(&mut self) {
         let slot = &*self.slot;
         let (consumers, direct_gets) = match (slot.as_open(), slot.closed()) {
             // The subscriptions for consumers stay, even when the consumers come and go.

@@ -7,7 +7,7 @@ use crate::api::{ApiCounts, Cluster, ConsumerInfo, Server, StreamInfo};
 use crate::catalog::{Entry, Used};
 use crate::config::API_LEVEL;
 use crate::consumer::Moment;
-use crate::host::messages::{Figures, ToFront};
+use crate::host::messages::{HostStats, ToFront};
 use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::json::Time;
@@ -157,7 +157,7 @@ impl StreamHost {
             .iter()
             .filter_map(|id| self.streams.key_of(*id));
         let [memory, storage] = self.context.usage.bytes();
-        let figures = Figures {
+        let figures = HostStats {
             streams: keys.filter_map(|key| self.info(key, time)).collect(),
             used: Used {
                 memory,

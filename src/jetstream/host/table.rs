@@ -54,7 +54,7 @@ impl StreamTable {
         assert_eq!(before, (None, None), "two streams have one name or number");
         let mut view = self.view(key, context);
         view.subscribe_alone(subjects);
-        view.follow_state();
+        view.sync_subscriptions();
         key
     }
 

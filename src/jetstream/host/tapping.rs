@@ -9,7 +9,7 @@ use crate::config::extensions::{ARCHIVE_KEY, switch};
 use crate::consumer::Moment;
 use crate::ids::StreamId;
 use crate::stream::Role;
-use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TapState, TappedStream};
+use trunkline_log::tap::{Chunk, TapError, TapRequest, TapState, TappedStream};
 
 /// Maximum number of streams examined in one call.
 const LISTED_MAX: usize = 256;
@@ -44,16 +44,16 @@ impl JetStreamAccount {
         id: StreamId,
         request: TapRequest,
         time: Moment,
-    ) -> Result<Chunk, TapRefusal> {
+    ) -> Result<Chunk, TapError> {
         let host = &mut self.host;
         host.context.responder.time = time;
-        let key = host.streams.key_of(id).ok_or(TapRefusal::Elsewhere)?;
+        let key = host.streams.key_of(id).ok_or(TapError::Elsewhere)?;
         let mut view = host.view(key);
         if view.slot.is_leaving || view.slot.is_switching() {
-            return Err(TapRefusal::Wait);
+            return Err(TapError::Wait);
         }
         if !view.context.answers_for(view.slot) {
-            return Err(TapRefusal::Elsewhere);
+            return Err(TapError::Elsewhere);
         }
         if request == TapRequest::Peek {
             return Ok(view.slot.unloaded().map(|it| it.peek()).unwrap_or_default());
@@ -72,11 +72,11 @@ impl JetStreamAccount {
             }
             State::Unloaded(_) => {
                 view.load();
-                Err(TapRefusal::Wait)
+                Err(TapError::Wait)
             }
-            State::Loading(..) | State::Recovering(_) | State::Arriving(_) => Err(TapRefusal::Wait),
+            State::Loading(..) | State::Recovering(_) | State::Arriving(_) => Err(TapError::Wait),
             State::Open(_) | State::Failed(_) | State::Deleting(_) | State::Deleted => {
-                Err(TapRefusal::Elsewhere)
+                Err(TapError::Elsewhere)
             }
         }
     }

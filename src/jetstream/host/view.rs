@@ -74,7 +74,7 @@ impl StreamView<'_> {
             self.note_shortage(shortage, storage, count);
         }
         if !is_served {
-            self.follow_state();
+            self.sync_subscriptions();
         }
         if may_have_effects {
             self.apply_effects();
@@ -120,7 +120,7 @@ impl StreamView<'_> {
             .scheduler
             .set_wake(self.key, &mut slot.wake, wake);
         self.count();
-        self.tell_of_consumers(clients);
+        self.publish_consumer_advisories(clients);
         if is_recovering && is_ready {
             self.finish_recovering();
         }

@@ -48,7 +48,7 @@ impl Stream {
                 }
                 Kind::DirectGet | Kind::DirectGetLast => return self.get_directly(request),
                 Kind::Fill if json::is_empty(request.body) => self.transfers().begin_fill(request),
-                _ if self.core.is_filling && !is_survey(kind, &self.core.config.name) => {
+                _ if self.core.is_filling && !is_inspection(kind, &self.core.config.name) => {
                     Err(filling::not_open())
                 }
                 _ if is_too_busy && self.may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
@@ -87,7 +87,7 @@ impl Stream {
         self.core.time = time;
         let mut show = Show::new(reply, call.kind, call.answer, &InfoRequest::default());
         show.did_create = is_change && call.kind == Kind::StreamCreate;
-        self.begin_showing(show);
+        self.begin_info_response(show);
     }
 
     fn begin_info(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
@@ -97,7 +97,7 @@ impl Stream {
         let show = Show::new(reply, call.kind, call.answer, &options);
         // With `durability: written`, this lets a client wait until its messages are fsynced.
         self.core.log.require_flush();
-        self.begin_showing(show);
+        self.begin_info_response(show);
         Ok(())
     }
 
@@ -192,7 +192,7 @@ impl Stream {
 }
 
 /// Whether a request only inspects the stream or its consumers, without reading messages.
-fn is_survey(kind: Kind, stream: &str) -> bool {
+fn is_inspection(kind: Kind, stream: &str) -> bool {
     use Kind::{ConsumerInfo, ConsumerList, ConsumerNames, Fill, MessageGet, StreamInfo};
     match kind {
         StreamInfo | ConsumerInfo | ConsumerList | ConsumerNames | Fill => true,

@@ -10,7 +10,7 @@ use super::request::NO_RESPONDERS;
 use super::retention::{Delete, TrimSubjects};
 use super::scan::Slice;
 use super::{Rest, Stream};
-use crate::api::FILL_ANSWER;
+use crate::api::FILL_RESPONSE_TYPE;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
@@ -44,11 +44,11 @@ pub(super) struct Jobs {
 }
 
 /// Maximum number of long jobs run in one slice. Each takes at most about 100 µs.
-const JOBS_A_SLICE: usize = 2;
+const JOBS_PER_SLICE: usize = 2;
 
 /// Maximum number of jobs run in one slice, counting those that finish or wait for a read, which
 /// take far less time. This many reads can be in flight at once.
-const SHORT_JOBS_A_SLICE: usize = 64;
+const SHORT_JOBS_PER_SLICE: usize = 64;
 
 impl Jobs {
     /// Queues a job for later slices.
@@ -88,7 +88,7 @@ impl Jobs {
                 Job::Delete(job) => job.give_up(core),
                 Job::Get(job) => core.give_up(&job.to, job.answer, false),
                 Job::DirectGet(job) => core.inform(&job.to, NO_RESPONDERS, b""),
-                Job::Digest(job) => core.give_up(&job.to, FILL_ANSWER, false),
+                Job::Digest(job) => core.give_up(&job.to, FILL_RESPONSE_TYPE, false),
                 Job::Show(job) => job.give_up(core),
                 Job::Consumer(job) => job.give_up(core),
                 Job::Trim | Job::TrimSubjects(_) | Job::Free(_) | Job::Recover(_) => {}
@@ -112,7 +112,7 @@ impl Stream {
 
     /// Starts a response with the stream's info. One that includes a list queues behind earlier
     /// such responses.
-    pub(super) fn begin_showing(&mut self, mut show: Show) {
+    pub(super) fn begin_info_response(&mut self, mut show: Show) {
         if !show.has_list() {
             self.begin(Job::Show(Box::new(show)));
         } else if !self.jobs.listings.is_empty() || self.show(&mut show) != Rest::Idle {
@@ -123,13 +123,13 @@ impl Stream {
     /// Whether a change is in progress that a crash must not leave half done. The log must not
     /// start a commit batch in the meantime. A change whose reads fail blocks nothing, because its
     /// remainder is saved in the same batch.
-    pub fn is_amid_change(&self) -> bool {
-        self.core.is_amid_change()
+    pub fn has_change_in_progress(&self) -> bool {
+        self.core.has_change_in_progress()
     }
 
     /// Whether the change in progress can continue without waiting for a file read.
-    pub fn can_go_on_with_change(&self) -> bool {
-        self.core.can_go_on_with_change()
+    pub fn can_continue_change(&self) -> bool {
+        self.core.can_continue_change()
     }
 
     /// Finishes the changes in progress at shutdown, and stores the messages that wait for them. If
@@ -141,7 +141,7 @@ impl Stream {
             let changes = self.core.run_atomic_jobs();
             let quota = quota.after(bytes, self.core.log.bytes());
             let backlog = self.intake().publish_backlog(&quota);
-            if changes.or(backlog) != Rest::More && !self.core.can_go_on_with_change() {
+            if changes.or(backlog) != Rest::More && !self.core.can_continue_change() {
                 return;
             }
         }
@@ -161,10 +161,10 @@ impl Stream {
             Rest::More
         };
         let mut unseen = self.jobs.others.len();
-        let mut slice = Slice::new(&self.core.log, unseen.min(SHORT_JOBS_A_SLICE));
+        let mut slice = Slice::new(&self.core.log, unseen.min(SHORT_JOBS_PER_SLICE));
         let mut long = 0;
         let mut has_ended = false;
-        while long < JOBS_A_SLICE && slice.goes_on(&self.core.log) {
+        while long < JOBS_PER_SLICE && slice.goes_on(&self.core.log) {
             let mut job = self.jobs.others.pop_front().expect("they were counted");
             let own = self.run_job(&mut job);
             self.jobs.adopt_dropped(&mut self.core);

@@ -100,7 +100,7 @@ use trunkline_log::Log;
 pub use self::core::Role;
 #[doc(hidden)]
 pub use crate::portable::{PortableConsumer, PortableStream, SourcePositions};
-pub(crate) use admission::publish_refusal;
+pub(crate) use admission::publish_error_ack;
 pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use backup::Transfers;
 pub use consumer_api::Definitions;
@@ -292,13 +292,13 @@ impl Stream {
     /// Calls `tell` with a consumer, to pass it a request, an ack or a change of interest. Returns
     /// whether the consumer exists.
     #[inline]
-    pub fn tell_consumer(
+    pub fn with_consumer(
         &mut self,
         name: &str,
         time: Moment,
         tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
     ) -> bool {
-        self.core.tell_consumer(name, time, tell)
+        self.core.with_consumer(name, time, tell)
     }
 
     /// Returns the limits that have caused rejections. The host reports them.
@@ -392,7 +392,7 @@ impl Stream {
     }
 
     fn run_slice(&mut self, quota: &Quota) -> Rest {
-        self.admission.forget_old(&self.core.config, self.core.time);
+        self.admission.expire_old(&self.core.config, self.core.time);
         let changes = self.core.run_atomic_jobs();
         if !self.core.is_ready() {
             // It is not yet known which messages never expire, and when others are due.

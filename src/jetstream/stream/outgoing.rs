@@ -52,7 +52,7 @@ impl Stream {
                 return must_run;
             };
             let time = self.core.time;
-            must_run |= (self.core).tell_consumer(&missed.consumer, time, |consumer, _, _| {
+            must_run |= (self.core).with_consumer(&missed.consumer, time, |consumer, _, _| {
                 consumer.undelivered(&missed.to, missed.sequence, time.now);
             });
         }

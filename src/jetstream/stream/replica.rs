@@ -76,7 +76,7 @@ impl Stream {
     }
 
     /// Sets the `cluster` field of the stream's responses.
-    pub fn show_cluster(&mut self, cluster: Cluster) {
+    pub fn set_cluster_info(&mut self, cluster: Cluster) {
         self.core.cluster = Some(Box::new(cluster));
     }
 
@@ -90,7 +90,7 @@ impl Stream {
         revision: u64,
     ) -> Result<(), crate::errors::ApiError> {
         let before = self.core.revision;
-        let is_same = config.is_written_as(&self.core.config);
+        let is_same = config.eq_with_time_zones(&self.core.config);
         if is_same && before == 0 {
             self.core.revision = revision;
             self.save(STREAM);
@@ -120,8 +120,8 @@ impl Stream {
     /// Makes an unreplicated stream the leader of a new Raft group. Returns `false` if that is not
     /// possible right now.
     pub fn found_group(&mut self, group: u64, time: Moment) -> bool {
-        if self.core.is_amid_change()
-            || self.core.log.files().has_batch_out()
+        if self.core.has_change_in_progress()
+            || self.core.log.files().has_batch_in_flight()
             || !self.core.is_ready()
             || self.core.is_restoring
         {
@@ -138,7 +138,7 @@ impl Stream {
         // A memory log has stored no states so far, and no log has the states of in-memory
         // consumers.
         self.admission.fast.mark_unsaved();
-        self.note_positions();
+        self.save_positions();
         self.save(STREAM);
         self.save(POSITIONS);
         self.save(LOST_WORK);
@@ -152,8 +152,8 @@ impl Stream {
             self.save(&saved::config_of(name));
             self.save(&lost_work_of(name));
             self.core
-                .tell_consumer(name, time, |consumer, log, outputs| {
-                    consumer.note_whole(log, time.now, outputs);
+                .with_consumer(name, time, |consumer, log, outputs| {
+                    consumer.save_full_state(log, time.now, outputs);
                 });
         }
         self.core.log.lead_new_group();
@@ -218,7 +218,7 @@ impl Stream {
                     .map(|(reply, body)| (subject.clone(), reply, body)),
             );
         }
-        self.core.consumers.note_all(&mut self.core.log);
+        self.core.consumers.save_all_progress(&mut self.core.log);
         self.core
             .consumers
             .shut_down(|_| Status::LeadershipChange, &self.core.log);

@@ -193,7 +193,7 @@ impl Replies {
 
     /// Whether a copy of this message would have to wait for the disk behind too many other copies.
     /// Each completed write resets the limit.
-    pub(super) fn has_no_room_for(&mut self, log: &Log, sequence: Sequence) -> bool {
+    pub(super) fn is_copy_limit_reached(&mut self, log: &Log, sequence: Sequence) -> bool {
         let durable = log.durable();
         if self.copies_wait_for <= durable {
             self.copied_bytes = 0;

@@ -205,7 +205,7 @@ pub fn refusal(call: &Call<'_>, error: ApiError) -> Vec<u8> {
         Kind::ConsumerNames | Kind::ConsumerList => {
             api::answer(call.answer, Err::<api::ConsumerList<String>, _>(error))
         }
-        Kind::Restore => api::answer(call.answer, Err::<api::RestoreShown, _>(error)),
+        Kind::Restore => api::answer(call.answer, Err::<api::RestoreResponse, _>(error)),
         Kind::ConsumerPause => api::answer(call.answer, Err::<api::Paused, _>(error)),
         Kind::ConsumerReset => api::answer(call.answer, Err::<api::Reset, _>(error)),
         _ => api::answer(call.answer, Err::<Success, _>(error)),

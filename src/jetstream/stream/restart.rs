@@ -206,8 +206,8 @@ impl Stream {
     /// Writes the source positions, lost work and work in progress that have changed. Call this
     /// before a commit batch starts or a Raft entry ends.
     #[inline]
-    pub fn note_positions(&mut self) {
-        self.core.note_lost_work();
+    pub fn save_positions(&mut self) {
+        self.core.save_lost_work();
         self.core.save_stuck_removals();
         self.admission.fast.save_changes(&mut self.core.log);
         let core = &mut self.core;
@@ -215,7 +215,7 @@ impl Stream {
             core.timers.schedules.save_backlog(&mut core.log);
         }
         if let Some(own) = &mut self.sourcing {
-            own.note_positions(&mut self.core);
+            own.save_positions(&mut self.core);
         }
     }
 

@@ -5,7 +5,7 @@
 
 use super::Stream;
 use super::saved::{STREAM, config_of};
-use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TapState};
+use trunkline_log::tap::{Chunk, TapError, TapRequest, TapState};
 use trunkline_log::{Change, Storage};
 
 impl Stream {
@@ -24,25 +24,25 @@ impl Stream {
     ///
     /// # Errors
     /// Fails if the request cannot be answered now.
-    pub fn answer_tap(&mut self, request: TapRequest, time: u64) -> Result<Chunk, TapRefusal> {
+    pub fn answer_tap(&mut self, request: TapRequest, time: u64) -> Result<Chunk, TapError> {
         if self.core.log.storage() == Storage::Memory {
             return self.answer_with_definitions(request, time);
         }
         let TapRequest::Follow { from, bytes } = request else {
             return self.core.log.answer_tap(request, time);
         };
-        if self.is_amid_change() {
+        if self.has_change_in_progress() {
             let end = self.core.log.next_sequence();
             return if from < end {
                 self.core
                     .log
                     .answer_tap(TapRequest::Read { from, end, bytes }, time)
             } else {
-                Err(TapRefusal::Wait)
+                Err(TapError::Wait)
             };
         }
-        self.note_positions();
-        self.dispatcher().note_consumers();
+        self.save_positions();
+        self.dispatcher().save_consumers();
         self.core.log.answer_tap(request, time)
     }
 
@@ -52,7 +52,7 @@ impl Stream {
         &mut self,
         request: TapRequest,
         time: u64,
-    ) -> Result<Chunk, TapRefusal> {
+    ) -> Result<Chunk, TapError> {
         let core = &mut self.core;
         let changed = match (request, core.log.tap_mut()) {
             (TapRequest::AllStates, Some(tap)) => {

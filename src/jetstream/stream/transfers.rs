@@ -41,7 +41,7 @@ impl Stream {
                 self.core.open_ledger(None, time.wall);
                 self.resume_leading();
             }
-            RestoreProgress::Concluded(show) => self.begin_showing(*show),
+            RestoreProgress::Concluded(show) => self.begin_info_response(*show),
         }
         rest.or(Rest::More)
     }

@@ -10,7 +10,7 @@
 //!   would arrive after those of the next leader.
 
 use super::Stream;
-use super::admission::publish_refusal;
+use super::admission::publish_error_ack;
 use super::replies::{confirms_request, error_in_place_of, outcome_unknown};
 use super::request::NO_RESPONDERS;
 use crate::answers::{Answer, Answers, Held, Topic};
@@ -48,7 +48,7 @@ pub fn answer_to_lost_publish() -> Vec<u8> {
 impl Errors {
     fn new(stream: &str) -> Errors {
         Errors {
-            of_publish: publish_refusal(stream, &outcome_unknown()),
+            of_publish: publish_error_ack(stream, &outcome_unknown()),
             last_reader: Vec::new(),
         }
     }
@@ -146,7 +146,10 @@ impl Stream {
         }
         let (confirmations, pulls) = core.consumers.take_unanswered(&core.log);
         let [early, ordered] = std::mem::take(&mut core.replies).into_queues();
-        let entries = core.log.replication().map(|own| own.unanswered_entries());
+        let entries = core
+            .log
+            .replication()
+            .map(|own| own.unacknowledged_entries());
         let unanswered = Unanswered {
             queues: [early, ordered, confirmations],
             committed: core.log.durable(),

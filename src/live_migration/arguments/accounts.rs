@@ -34,10 +34,10 @@ pub(super) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result
             why if !error.is_data() => why,
             _ => r#"each account must be like "NAME": {"from": {"creds": "FILE"}, "to": {…}}"#,
         };
-        Failure::lasting(format!("{path}:{line}: {why}"))
+        Failure::permanent(format!("{path}:{line}: {why}"))
     })?;
     if entries.0.is_empty() {
-        return Err(Failure::lasting(format!("{path} names no account")));
+        return Err(Failure::permanent(format!("{path} names no account")));
     }
     let account = |(name, entry): (String, Entry)| {
         let at = |failure: Failure| failure.at(format_args!("{path}: {name}"));
@@ -47,7 +47,7 @@ pub(super) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result
             .chain(&entry.skip)
             .all(|it| is_asset_name(it))
         {
-            return Err(at(Failure::lasting(
+            return Err(at(Failure::permanent(
                 "stream and skip must be names of streams",
             )));
         }

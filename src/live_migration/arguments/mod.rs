@@ -18,7 +18,7 @@ use trunkline_configuration::config::size::parse_size;
 pub(crate) struct Arguments {
     /// Sorted by name.
     pub(crate) accounts: Vec<Account>,
-    pub(crate) choices: Choices,
+    pub(crate) choices: MigrationOptions,
 }
 
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct Selection {
 }
 
 #[derive(Debug)]
-pub(crate) struct Choices {
+pub(crate) struct MigrationOptions {
     pub(crate) mode: Mode,
     /// Rate limit in bytes per second.
     pub(crate) rate: Option<u64>,
@@ -106,7 +106,8 @@ impl Arguments {
         ];
         let chosen = modes.iter().find(|(flag, _)| matches.get_flag(flag));
         let mode = chosen.map_or(Mode::Follow, |(_, mode)| *mode);
-        let lacks = |side| Failure::lasting(format!("give --{side} URL or --{side}-context NAME"));
+        let lacks =
+            |side| Failure::permanent(format!("give --{side} URL or --{side}-context NAME"));
         let from = settings(&matches, "from")?;
         let to = settings(&matches, "to")?;
         let names = |flag| matches.get_many(flag).into_iter().flatten().cloned();
@@ -136,7 +137,7 @@ impl Arguments {
         let duration = |flag| *matches.get_one(flag).expect("it has a default");
         let positions = matches.get_many("source-position").into_iter().flatten();
         let renames = matches.get_many("rename-account").into_iter().flatten();
-        let choices = Choices {
+        let choices = MigrationOptions {
             renames: renames.cloned().collect(),
             mode,
             rate: matches.get_one("rate").copied(),
@@ -208,14 +209,14 @@ fn mistake(error: &clap::Error) -> Failure {
     let word = word.unwrap_or_default();
     let is_unknown = error.kind() == ErrorKind::UnknownArgument;
     if is_unknown && word.starts_with("---") {
-        return Failure::lasting("give the name of a file, and not what is in it");
+        return Failure::permanent("give the name of a file, and not what is in it");
     } else if is_unknown && !word.starts_with('-') {
-        return Failure::lasting("an argument has no flag before it; see --help");
+        return Failure::permanent("an argument has no flag before it; see --help");
     }
     let text = error.to_string();
     let sentences = text.split("Usage:").next().unwrap_or_default();
     let words: Vec<_> = sentences.split_whitespace().skip(1).collect();
-    Failure::lasting(words.join(" "))
+    Failure::permanent(words.join(" "))
 }
 
 fn settings(matches: &ArgMatches, side: &str) -> Result<Option<Settings>> {

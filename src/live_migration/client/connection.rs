@@ -72,7 +72,7 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// A connection that makes no progress for this long is considered dead.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// Response timeout. A nats-server cluster waits up to 4 s to assemble a list.
-pub(super) const ANSWER_MAX: Duration = Duration::from_secs(6);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 const READ_BYTES: usize = 256 << 10;
 /// Maximum size of an incoming message. Exceeds the largest `max_pending` used in practice.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
@@ -81,7 +81,7 @@ const INBOX_SID: u64 = 0;
 
 impl Connection {
     pub(super) async fn open(endpoint: &Endpoint, address: &Address) -> Result<Rc<Connection>> {
-        let is_late = |_| Failure::passing("the server does not answer");
+        let is_late = |_| Failure::transient("the server does not answer");
         let greeted = timeout(HANDSHAKE_MAX, log_in(endpoint, address)).await;
         let (socket, info) = greeted.map_err(is_late)??;
         let inbox = format!("{}.{}", endpoint.inbox_prefix, random_token()?);
@@ -103,7 +103,7 @@ impl Connection {
         own.flush().await?;
         let refusal = own.refusal.take();
         if !refusal.is_empty() {
-            own.close(Failure::lasting(&refusal));
+            own.close(Failure::permanent(&refusal));
         }
         own.check().map(|()| own)
     }
@@ -191,7 +191,7 @@ impl Connection {
         let asked_at = Instant::now();
         while timeout(Duration::from_secs(1), &mut pong).await.is_err() {
             if self.progress_at.get().max(asked_at).elapsed() > SILENCE_MAX {
-                self.close(Failure::passing("the server does not answer"));
+                self.close(Failure::transient("the server does not answer"));
             }
         }
         self.check()
@@ -214,7 +214,7 @@ impl Connection {
             };
             first(has_ended, is_late).await;
             self.check()?;
-            Err(Failure::passing("no answer has come"))
+            Err(Failure::transient("no answer has come"))
         };
         first(async { Ok(owed.await) }, given_up).await
     }
@@ -242,7 +242,7 @@ impl Connection {
             self.close(if refusal.is_empty() {
                 failure
             } else {
-                Failure::passing(format!("{failure}, after the error {refusal:?}"))
+                Failure::transient(format!("{failure}, after the error {refusal:?}"))
             });
         }
     }
@@ -267,7 +267,7 @@ impl Connection {
         loop {
             incoming.reserve(READ_BYTES);
             if socket.read_buf(&mut incoming).await? == 0 {
-                return Err(Failure::passing("the server has closed the connection"));
+                return Err(Failure::transient("the server has closed the connection"));
             }
             self.progress_at.set(Instant::now());
             let mut done = 0;
@@ -276,7 +276,9 @@ impl Connection {
             }
             incoming.drain(..done);
             if incoming.len() > MESSAGE_BYTES_MAX {
-                return Err(Failure::lasting("the server has sent too large a message"));
+                return Err(Failure::permanent(
+                    "the server has sent too large a message",
+                ));
             }
         }
     }
@@ -332,7 +334,7 @@ impl Connection {
             let mut requests = self.requests.borrow_mut();
             for (number, (subject, sender)) in std::mem::take(&mut *requests) {
                 if text.contains(&format!("Publish to {subject:?}")) {
-                    drop(sender.send(Err(Failure::lasting(&text))))
+                    drop(sender.send(Err(Failure::permanent(&text))))
                 } else {
                     drop(requests.insert(number, (subject, sender)))
                 }
@@ -344,7 +346,7 @@ impl Connection {
 
 impl PendingReply {
     pub(crate) async fn payload(self) -> Result<Vec<u8>> {
-        self.payload_within(ANSWER_MAX).await
+        self.payload_within(RESPONSE_TIMEOUT).await
     }
 
     pub(crate) async fn payload_within(mut self, within: Duration) -> Result<Vec<u8>> {
@@ -372,6 +374,6 @@ fn number_in(digits: &[u8]) -> Option<u64> {
 
 fn random_token() -> Result<String> {
     let mut random = [0; 12];
-    getrandom(&mut random, GetRandomFlags::empty()).map_err(Failure::lasting)?;
+    getrandom(&mut random, GetRandomFlags::empty()).map_err(Failure::permanent)?;
     Ok(data_encoding::HEXLOWER.encode(&random))
 }

@@ -77,7 +77,7 @@ impl Settings {
         };
         let settings: Settings = serde_json::from_str(&read_file(&path)?).map_err(|error| {
             let line = error.line();
-            Failure::lasting(format!(
+            Failure::permanent(format!(
                 "{path}:{line}: that is no context of the nats tool"
             ))
         })?;
@@ -87,7 +87,7 @@ impl Settings {
         ] {
             if !value.is_empty() {
                 let text = format!("the context {name:?} has {field}, which is not supported");
-                return Err(Failure::lasting(text));
+                return Err(Failure::permanent(text));
             }
         }
         Ok(settings)
@@ -113,7 +113,11 @@ impl Settings {
                 "ca" => &mut own.ca,
                 "jetstream_domain" => &mut own.jetstream_domain,
                 "inbox_prefix" => &mut own.inbox_prefix,
-                _ => return Err(Failure::lasting(format!("a login has no field {field:?}"))),
+                _ => {
+                    return Err(Failure::permanent(format!(
+                        "a login has no field {field:?}"
+                    )));
+                }
             };
             setting.clone_from(value);
         }
@@ -121,7 +125,7 @@ impl Settings {
             .iter()
             .any(|it| fields.contains_key(*it));
         if has_login && own.url.contains('@') {
-            Err(Failure::lasting("the URL has a login too"))
+            Err(Failure::permanent("the URL has a login too"))
         } else {
             Ok(own)
         }
@@ -140,14 +144,16 @@ impl Endpoint {
             .skip(1)
             .any(|it| it.contains('@') && !it.contains("://"))
         {
-            return Err(Failure::lasting(
+            return Err(Failure::permanent(
                 "write a comma in a password as %2C, and begin each URL with nats://",
             ));
         }
         for url in urls.split(',').map(str::trim) {
             let (scheme, rest) = url.split_once("://").unwrap_or(("nats", url));
             if !["nats", "tls"].contains(&scheme) {
-                return Err(Failure::lasting("a URL must begin with nats:// or tls://"));
+                return Err(Failure::permanent(
+                    "a URL must begin with nats:// or tls://",
+                ));
             }
             needs_tls |= scheme == "tls";
             let (login, place) = rest.rsplit_once('@').unwrap_or(("", rest));
@@ -162,14 +168,14 @@ impl Endpoint {
             }
             let address = Address::read(place.trim_end_matches('/'));
             addresses
-                .push(address.ok_or_else(|| Failure::lasting("a URL needs HOST or HOST:PORT"))?);
+                .push(address.ok_or_else(|| Failure::permanent("a URL needs HOST or HOST:PORT"))?);
         }
         let own = &settings;
         for name in [&own.creds, &own.nkey, &own.cert, &own.key, &own.ca] {
             check_is_name(name)?;
         }
         if settings.cert.is_empty() != settings.key.is_empty() {
-            return Err(Failure::lasting("give both a certificate and its key"));
+            return Err(Failure::permanent("give both a certificate and its key"));
         }
         let api_prefix = match (&*settings.jetstream_domain, &*settings.jetstream_api_prefix) {
             ("", "") => "$JS.API".to_owned(),
@@ -182,7 +188,9 @@ impl Endpoint {
         };
         for prefix in [&api_prefix, &inbox_prefix] {
             if !is_publishable(prefix.as_bytes()) {
-                return Err(Failure::lasting(format!("{prefix:?} is no valid subject")));
+                return Err(Failure::permanent(format!(
+                    "{prefix:?} is no valid subject"
+                )));
             }
         }
         Ok(Endpoint {
@@ -207,7 +215,7 @@ impl Endpoint {
             insecure: false,
         };
         let config = trunkline_net::https::client_config(&tls, |path| ThisMachine.read(path));
-        config.map(Arc::new).map_err(Failure::lasting)
+        config.map(Arc::new).map_err(Failure::permanent)
     }
 
     /// Returns the authentication fields of `CONNECT`.
@@ -231,7 +239,7 @@ impl Endpoint {
             } else {
                 &own.creds
             };
-            let is_wrong = |_| Failure::lasting(format!("{file:?} has no seed of a user"));
+            let is_wrong = |_| Failure::permanent(format!("{file:?} has no seed of a user"));
             let key = KeyPair::from_seed(&seed).map_err(is_wrong)?;
             let signature = key.sign(nonce.as_bytes()).map_err(is_wrong)?;
             fields["sig"] = BASE64URL_NOPAD.encode(&signature).into();
@@ -292,7 +300,7 @@ fn check_is_name(text: &str) -> Result<()> {
     let is_seed = KeyPair::from_seed(text.trim()).is_ok();
     let is_jwt = text.starts_with("eyJ") && text.split('.').count() == 3;
     if is_seed || is_jwt || ["://", "\n", "-----"].iter().any(|it| text.contains(it)) {
-        Err(Failure::lasting(
+        Err(Failure::permanent(
             "a key, credentials or a URL stand where the name of a file or a context must",
         ))
     } else {
@@ -311,7 +319,7 @@ fn expanded(path: &str) -> PathBuf {
 pub(crate) fn read_file(path: &str) -> Result<String> {
     let bytes = ThisMachine
         .read(&expanded(path))
-        .map_err(Failure::lasting)?;
+        .map_err(Failure::permanent)?;
     let text = String::from_utf8_lossy(&bytes);
     Ok(text.trim_start_matches('\u{feff}').to_owned())
 }

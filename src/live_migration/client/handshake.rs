@@ -66,11 +66,11 @@ pub(super) async fn log_in(
     let line = read_line(&mut socket).await?;
     let info = line.strip_prefix("INFO ").map(serde_json::from_str);
     let info: ServerInfo = (info.and_then(std::result::Result::ok))
-        .ok_or_else(|| Failure::lasting("that is no NATS server's port for clients"))?;
+        .ok_or_else(|| Failure::permanent("that is no NATS server's port for clients"))?;
     let is_secure = endpoint.needs_tls || info.tls_required;
     if is_secure && !endpoint.is_tls_first() {
         if !info.tls_required && !info.tls_available {
-            return Err(Failure::lasting("the server does not offer TLS"));
+            return Err(Failure::permanent("the server does not offer TLS"));
         }
         socket = secure(socket, endpoint, address).await?;
     }
@@ -91,7 +91,7 @@ pub(super) async fn log_in(
     loop {
         let line = read_line(&mut socket).await?;
         if let Some(refusal) = line.strip_prefix("-ERR ") {
-            let mut failure = Failure::lasting(refusal.trim_matches('\''));
+            let mut failure = Failure::permanent(refusal.trim_matches('\''));
             failure.is_passing = !refusal.contains("Authorization Violation");
             return Err(failure);
         } else if line == "PONG" {
@@ -105,7 +105,7 @@ async fn secure(
     endpoint: &Endpoint,
     address: &Address,
 ) -> Result<Box<dyn Socket>> {
-    let name = ServerName::try_from(address.name.clone()).map_err(Failure::lasting)?;
+    let name = ServerName::try_from(address.name.clone()).map_err(Failure::permanent)?;
     let connector = TlsConnector::from(endpoint.tls()?);
     Ok(Box::new(connector.connect(name, socket).await?))
 }
@@ -123,11 +123,11 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => {
-                Failure::passing("the server has closed the connection")
+                Failure::transient("the server has closed the connection")
             }
             // One of the two ends does not trust the other's certificate.
-            io::ErrorKind::InvalidData => Failure::lasting(format!("TLS: {error}")),
-            _ => Failure::passing(go_error(&error)),
+            io::ErrorKind::InvalidData => Failure::permanent(format!("TLS: {error}")),
+            _ => Failure::transient(go_error(&error)),
         }
     }
 }

@@ -10,7 +10,7 @@ use super::endpoint::{Address, Endpoint};
 use super::handshake::ServerInfo;
 use super::infos::{ConsumerInfo, StoredMessage, StreamInfo};
 use crate::failure::{Failure, Result, unless_absent};
-use crate::tasks::{WIDTH, side_by_side};
+use crate::tasks::{WIDTH, run_concurrently};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -154,7 +154,7 @@ impl Side {
         if has_leader(&info) {
             Ok(info)
         } else {
-            Err(Failure::passing("the stream has no leader").at(self.name))
+            Err(Failure::transient("the stream has no leader").at(self.name))
         }
     }
 
@@ -168,7 +168,7 @@ impl Side {
         let text = format!(
             "the consumer {name:?} does not answer. Start its server, or delete the consumer"
         );
-        Err(Failure::passing(text).at(self.name))
+        Err(Failure::transient(text).at(self.name))
     }
 
     /// Returns the consumers that respond, and the names of unresponsive ones that may need
@@ -178,23 +178,23 @@ impl Side {
         stream: &str,
     ) -> Result<(Vec<ConsumerInfo>, Vec<String>)> {
         let known = self.passing_consumers.borrow().get(stream).cloned();
-        let (mut passing, has_lacked) = known.unwrap_or_default();
+        let (mut transient, has_lacked) = known.unwrap_or_default();
         let (mut all, mut silent) = if has_lacked {
             // A list request would wait for the dead server every time.
-            self.consumers_one_by_one(stream, &passing).await?
+            self.consumers_one_by_one(stream, &transient).await?
         } else {
             self.list(&format!("CONSUMER.LIST.{stream}")).await?
         };
         let has_lacked = has_lacked || !silent.is_empty();
         let listed: BTreeSet<&String> = silent.iter().collect();
-        passing.retain(|name| listed.contains(name));
-        silent.retain(|name| !passing.contains(name));
-        passing.extend(
+        transient.retain(|name| listed.contains(name));
+        silent.retain(|name| !transient.contains(name));
+        transient.extend(
             all.iter()
                 .filter(|it| !it.moves())
                 .map(|it| it.name.clone()),
         );
-        (self.passing_consumers.borrow_mut()).insert(stream.to_owned(), (passing, has_lacked));
+        (self.passing_consumers.borrow_mut()).insert(stream.to_owned(), (transient, has_lacked));
         all.sort_cold_by(|one, other| one.name.cmp(&other.name));
         all.dedup_by(|one, other| one.name == other.name);
         Ok((all, silent))
@@ -217,7 +217,7 @@ impl Side {
             unless_absent(info, &CONSUMER_NOT_FOUND)
         });
         let mut all = Vec::new();
-        for (info, name) in side_by_side(WIDTH, each).await.into_iter().zip(&asked) {
+        for (info, name) in run_concurrently(WIDTH, each).await.into_iter().zip(&asked) {
             match info {
                 Ok(info) => all.extend(info),
                 Err(failure) if failure.is_passing => silent.push(name.clone()),
@@ -267,7 +267,7 @@ impl Side {
             let page: Page<T> = self.ask(request, &json!({ "offset": offset })).await?;
             // Removing an item from an earlier page shifts the offsets, which would skip an item.
             if total.replace(page.total) > Some(page.total) {
-                return Err(Failure::passing("a list has changed while it was read"));
+                return Err(Failure::transient("a list has changed while it was read"));
             }
             items.extend(page.items.into_iter().flatten());
             missing.extend(page.missing.into_iter().flatten());
@@ -275,7 +275,7 @@ impl Side {
             if known >= page.total {
                 return Ok((items, missing));
             } else if known == offset {
-                return Err(Failure::passing("a list is not complete").at(self.name));
+                return Err(Failure::transient("a list is not complete").at(self.name));
             }
         }
     }
@@ -290,7 +290,7 @@ pub(crate) fn read_answer<T: DeserializeOwned>(payload: &[u8]) -> Result<T> {
     struct Refusal {
         error: Option<ApiError>,
     }
-    let unreadable = |error| Failure::lasting(format!("an answer cannot be read: {error}"));
+    let unreadable = |error| Failure::permanent(format!("an answer cannot be read: {error}"));
     let refusal: Refusal = serde_json::from_slice(payload).map_err(unreadable)?;
     match refusal.error {
         Some(error) => Err(Failure::of_api(&error)),
@@ -313,7 +313,7 @@ async fn dial(
                 return Ok(own);
             }
             Ok(other) => {
-                let failure = Failure::passing("this address now leads to other servers");
+                let failure = Failure::transient("this address now leads to other servers");
                 other.close(failure.clone());
                 failure
             }

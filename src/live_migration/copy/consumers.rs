@@ -97,7 +97,7 @@ impl StreamCopy {
             let mut config = Box::new(consumer.config.known.clone());
             config.name.clone_from(&consumer.name);
             // Pausing the original for the migration raised its required API level.
-            config.note_required_level();
+            config.record_required_level();
             session.write(&FillRecord::Order(Box::new(FillOrder::Consumer {
                 progress: BackupProgress::of_portable(&progress, &config),
                 config,
@@ -137,7 +137,7 @@ impl StreamCopy {
             .map(|it| &it.name)
             .eq(consumers.iter().map(|it| &it.name))
         {
-            return Err(Failure::passing("the copy lacks a consumer"));
+            return Err(Failure::transient("the copy lacks a consumer"));
         }
         for ((old, new), moved) in consumers.iter().zip(&copies).zip(moved) {
             let has_begun = old.delivered.consumer_seq > 0;
@@ -145,7 +145,7 @@ impl StreamCopy {
                 || new.num_ack_pending < moved.ack_pending
             {
                 let text = format!("the copy of the consumer {} would skip messages", old.name);
-                return Err(Failure::passing(text));
+                return Err(Failure::transient(text));
             }
             if !self.original.config.known.has_origins() && !is_feed(&old.config.known) {
                 let differences = &mut moved.differences;

@@ -8,7 +8,7 @@
 //! the same sequence, subject, headers and payload, and with no earlier timestamp.
 
 use super::reader::{Batch, Reader};
-use super::sightings::Sightings;
+use super::sightings::Provenance;
 use super::{Sides, StreamCopy, configs};
 use crate::client::StreamInfo;
 use crate::failure::{Failure, Result};
@@ -25,7 +25,7 @@ pub(crate) struct Verified {
     pub(super) created: Time,
     pub(super) leader: String,
     pub(super) last: u64,
-    pub(super) sightings: Sightings,
+    pub(super) sightings: Provenance,
 }
 
 impl Verified {
@@ -43,7 +43,7 @@ impl Verified {
         self.created == configs::created(original) && self.leader == original.leader()
     }
 
-    pub(crate) fn sightings(&self) -> &Sightings {
+    pub(crate) fn sightings(&self) -> &Provenance {
         &self.sightings
     }
 }
@@ -58,7 +58,7 @@ pub(super) struct Range<'a> {
 }
 
 /// Growth factor for the number of sequences that each successive probe of a copy's tail reads.
-const FIRST_LOOK: u64 = 8;
+const PROBE_GROWTH: u64 = 8;
 
 impl StreamCopy {
     /// Whether all of the copy's messages have been verified.
@@ -128,7 +128,7 @@ impl StreamCopy {
                 break;
             }
             last = start - 1;
-            count = count.saturating_mul(FIRST_LOOK);
+            count = count.saturating_mul(PROBE_GROWTH);
         }
         Ok(())
     }
@@ -138,7 +138,7 @@ impl StreamCopy {
         // The copy may have replaced a message that the original has kept.
         self.is_careful |= self.original.config.known.max_msgs_per_subject > 0;
         if std::mem::replace(&mut self.has_differed, true) {
-            Err(Failure::lasting(format!("{why}, also in a second copy")))
+            Err(Failure::permanent(format!("{why}, also in a second copy")))
         } else {
             self.void(why)
         }
@@ -194,7 +194,7 @@ impl Range<'_> {
                 .ask(&format!("STREAM.FILL.{stream}"), &request)
                 .await?;
             if stored.next <= first {
-                return Err(Failure::lasting(
+                return Err(Failure::permanent(
                     "the new side needs Trunkline 0.6 or later",
                 ));
             }

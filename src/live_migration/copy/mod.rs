@@ -45,7 +45,7 @@ pub(crate) use content::Verified;
 pub(crate) use proof::Proof;
 pub(crate) use reader::{bytes_a_second, uses_consumer};
 pub(crate) use session::{PROBE_NAME, Session, own_config, probe};
-pub(crate) use sightings::Sightings;
+pub(crate) use sightings::Provenance;
 
 /// The two sides of one account.
 pub(crate) struct Sides {
@@ -233,7 +233,7 @@ impl StreamCopy {
         let last = self.original.state.last_seq;
         match self.copy_to(sides, last, Some(sides.turn())).await {
             // The original may have removed the messages that are using up the space.
-            Err(failure) if failure.is_lack_of_room() && self.applied.is_some() => {
+            Err(failure) if failure.is_out_of_space() && self.applied.is_some() => {
                 self.session = Some(self.take_session(sides).await?);
                 let before = self.state.messages;
                 self.prove(sides).await?;
@@ -287,7 +287,7 @@ impl StreamCopy {
         let mut session = self.take_session(sides).await?;
         if !self.is_verified() {
             self.session = Some(session);
-            return Err(Failure::passing("another run has written to the copy"));
+            return Err(Failure::transient("another run has written to the copy"));
         }
         let mut position = self.state.last_seq;
         if has_removed {
@@ -309,7 +309,7 @@ impl StreamCopy {
         loop {
             let first = position + 1;
             let mut digests = Vec::new();
-            let mut sightings = Sightings::default();
+            let mut sightings = Provenance::default();
             while goes_on(position) && digests.len() < UNCOMPARED_MAX {
                 let range = (position + 1, last);
                 let batch = (self.reader).read(sides, &self.original, range, is_bulk, replaces);
@@ -393,7 +393,7 @@ impl StreamCopy {
         let request = format!("STREAM.UPDATE.{}", self.name());
         let opened: StreamInfo = sides.new.ask(&request, &json!(config)).await?;
         if opened.state.last_seq < self.state.last_seq {
-            Err(Failure::lasting(
+            Err(Failure::permanent(
                 "the new side has lost the stream's messages in a restart",
             ))
         } else {
@@ -409,14 +409,14 @@ impl StreamCopy {
             return Ok(());
         }
         if let Some(why) = &self.original.config.unknown {
-            return Err(Failure::lasting(format!(
+            return Err(Failure::permanent(format!(
                 "Trunkline lacks a setting: {why}"
             )));
         }
         let verb = match sides.new.stream(&name).await? {
             None => Some("CREATE"),
             Some(copy) if !copy.config.known.is_filling() => {
-                return Err(Failure::lasting("the stream is open on the new side"));
+                return Err(Failure::permanent("the stream is open on the new side"));
             }
             Some(copy) => {
                 let limits = [&copy.config.known, &wanted].map(|it| it.max_msgs_per_subject);
@@ -477,9 +477,9 @@ impl StreamCopy {
             .elapsed()
             < DOUBT_MAX
         {
-            true => Err(Failure::passing(why)),
+            true => Err(Failure::transient(why)),
             false if self.is_careful => {
-                Err(Failure::lasting(format!("{why}, also in a second copy")))
+                Err(Failure::permanent(format!("{why}, also in a second copy")))
             }
             false => {
                 self.is_careful = true;
@@ -490,6 +490,6 @@ impl StreamCopy {
 
     fn void<T>(&mut self, why: &'static str) -> Result<T> {
         self.is_void = Some(why);
-        Err(Failure::passing(format!("{why}, so it is copied again")))
+        Err(Failure::transient(format!("{why}, so it is copied again")))
     }
 }

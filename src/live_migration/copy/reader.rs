@@ -11,7 +11,7 @@
 //! Only a get can establish that no message is left.
 
 use super::Sides;
-use super::sightings::Sightings;
+use super::sightings::Provenance;
 use crate::client::{Connection, Delivery, StoredMessage, StreamInfo, Subscription};
 use crate::failure::{Failure, Result};
 use futures_util::future::join_all;
@@ -45,7 +45,7 @@ pub(super) struct Batch {
     pub(super) records: Vec<u8>,
     pub(super) messages: u64,
     pub(super) digests: Vec<MessageDigest>,
-    pub(super) sightings: Sightings,
+    pub(super) sightings: Provenance,
     /// The records cover all sequences up to and including this one.
     pub(super) last: u64,
     /// Whether a message evicts the oldest messages of its subject, as it did in the original.
@@ -180,7 +180,7 @@ impl Reader {
             self.gets_max = 4 + 16 * batch.messages.saturating_sub(1);
             if let Some(sequence) = unspelled.filter(|_| batch.messages == 0) {
                 batch = self
-                    .pull_unspelled(sides, original, batch, sequence)
+                    .pull_non_utf8_subject(sides, original, batch, sequence)
                     .await?;
             }
         }
@@ -207,7 +207,7 @@ impl Reader {
 
     /// Reads a message whose subject is not UTF-8, which the JSON response to a get cannot
     /// represent.
-    async fn pull_unspelled(
+    async fn pull_non_utf8_subject(
         &mut self,
         sides: &Sides,
         original: &StreamInfo,
@@ -270,7 +270,7 @@ async fn get(
     let gets = (first..=end).map(|sequence| sides.old.message(name, sequence, None));
     for message in join_all(gets).await {
         let Some(message) = message? else { continue };
-        if !is_spelled(sides, name, &message).await? {
+        if !is_subject_intact(sides, name, &message).await? {
             return Ok(Some(message.seq));
         }
         batch.add_stored(&message)?;
@@ -284,7 +284,7 @@ async fn get(
         None
     };
     match next.filter(|it| it.seq <= last) {
-        Some(message) if !is_spelled(sides, name, &message).await? => Ok(Some(message.seq)),
+        Some(message) if !is_subject_intact(sides, name, &message).await? => Ok(Some(message.seq)),
         Some(message) => batch.add_stored(&message).map(|()| None),
         None => {
             let time = u64::try_from(original.state.last_ts.nanos()).unwrap_or(0);
@@ -302,7 +302,7 @@ async fn get(
 }
 
 /// Whether the subject arrived intact. JSON substitutes U+FFFD for each byte that is not UTF-8.
-async fn is_spelled(sides: &Sides, stream: &str, message: &StoredMessage) -> Result<bool> {
+async fn is_subject_intact(sides: &Sides, stream: &str, message: &StoredMessage) -> Result<bool> {
     if !message.subject.contains(char::REPLACEMENT_CHARACTER) {
         return Ok(true);
     }
@@ -315,7 +315,7 @@ async fn is_spelled(sides: &Sides, stream: &str, message: &StoredMessage) -> Res
     }
     match sides.old.message(stream, message.seq, None).await? {
         Some(_) => Ok(false),
-        None => Err(Failure::passing("a message has gone while it was read")),
+        None => Err(Failure::transient("a message has gone while it was read")),
     }
 }
 
@@ -329,7 +329,7 @@ impl Batch {
         };
         let time = u64::try_from(message.time.nanos()).unwrap_or(0);
         self.add(message.seq, time, &delivery).ok_or_else(|| {
-            Failure::lasting(format!("the message {} has no valid subject", message.seq))
+            Failure::permanent(format!("the message {} has no valid subject", message.seq))
         })
     }
 
@@ -366,7 +366,7 @@ impl Consumer {
                 return Ok(own);
             }
         }
-        Err(Failure::lasting("no consumer runs on the leader"))
+        Err(Failure::permanent("no consumer runs on the leader"))
     }
 
     /// Creates a consumer that delivers the messages after `position`.
@@ -445,7 +445,7 @@ impl Consumer {
                     self.used_at = Instant::now();
                     return Ok(std::mem::take(&mut pull.batch));
                 }
-                Some(false) => return Err(Failure::passing("the old side: a delivery was lost")),
+                Some(false) => return Err(Failure::transient("the old side: a delivery was lost")),
                 None if pull.batch.messages > before => {}
                 None => waited.map_err(|failure| failure.at("the old side"))?,
             }

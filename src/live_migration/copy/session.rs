@@ -36,7 +36,7 @@ impl Session {
             .ask(&format!("STREAM.FILL.{stream}"), &Value::Null)
             .await?;
         if !is_publishable(state.deliver_subject.as_bytes()) {
-            return Err(Failure::lasting(
+            return Err(Failure::permanent(
                 "the new side has named no subject for chunks",
             ));
         }
@@ -99,7 +99,7 @@ impl Session {
         })));
         self.finish().await?;
         let found = self.state.found.take();
-        found.ok_or_else(|| Failure::lasting("the new side has not answered a search"))
+        found.ok_or_else(|| Failure::permanent("the new side has not answered a search"))
     }
 
     fn send_chunk(&mut self, bytes: &[u8]) {

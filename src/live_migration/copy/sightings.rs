@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use trunkline_protocols::protocol::headers;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Sightings {
+pub(crate) struct Provenance {
     /// Per source key: the sequence of the last message read that came from that source.
     sources: BTreeMap<String, u64>,
     /// The highest sequence whose message was removed before it could be read.
@@ -18,7 +18,7 @@ pub(crate) struct Sightings {
 /// Limits the number of tracked names, because any client can set these headers.
 const NAMES_MAX: usize = 1 << 14;
 
-impl Sightings {
+impl Provenance {
     #[inline]
     pub(super) fn note(&mut self, sequence: u64, block: &[u8]) {
         if block.is_empty() || self.sources.len() + self.republishers.len() >= NAMES_MAX {
@@ -43,7 +43,7 @@ impl Sightings {
     }
 
     /// Merges in the sightings of the messages that follow.
-    pub(super) fn add(&mut self, later: Sightings) {
+    pub(super) fn add(&mut self, later: Provenance) {
         self.sources.extend(later.sources);
         self.republishers.extend(later.republishers);
         self.note_gap(later.gap);

@@ -6,8 +6,8 @@
 
 use super::for_accounts;
 use super::migration::Migration;
-use super::old_side::{Original, PutBack, put_back};
-use super::record::{Hold, Phase};
+use super::old_side::{Original, RollbackSummary, put_back};
+use super::record::{CutOverLock, Phase};
 use super::runs;
 use super::survey::unfinished_copies;
 use crate::arguments::Selection;
@@ -15,7 +15,7 @@ use crate::client::Side;
 use crate::copy::configs;
 use crate::failure::Result;
 use crate::report::{Report, counted};
-use crate::tasks::{WIDTH, all, persist, persist_aloud, side_by_side};
+use crate::tasks::{WIDTH, all, persist, retry_with_warning, run_concurrently};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,7 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     for_accounts(accounts, async |own| runs::claim(own, &[], &[]).await).await?;
     let fenced = found.iter().map(|it| it.fenced).max().unwrap_or(0);
     // Without a record, no cut-over is in progress.
-    let hold = Hold::take(accounts, |_| Vec::new(), fenced, Phase::Undoing).await?;
+    let hold = CutOverLock::take(accounts, |_| Vec::new(), fenced, Phase::Undoing).await?;
     // A cut-over may have opened the copies before this run acquired the record.
     let Some(found) = find_all().await? else {
         hold.end(false).await?;
@@ -51,13 +51,13 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     let pairs = || accounts.iter().zip(&found);
     let copies = pairs().flat_map(|(own, it)| it.copies.iter().map(move |name| (own, name)));
     let each = copies.map(|(own, name)| {
-        persist_aloud(&own.report, "waiting", async move || {
+        retry_with_warning(&own.report, "waiting", async move || {
             own.sides.delete_copy(name).await
         })
     });
     let copies = all(each).await.map_err(|it| it.at(ADVICE))?.len();
     let sides = pairs().map(|(own, it)| (&own.sides.old, it.originals.clone(), &own.report));
-    let put_back = put_all_back(sides.collect(), hold.epoch).await;
+    let put_back = restore_accounts(sides.collect(), hold.epoch).await;
     if put_back.left == 0 {
         hold.end(true).await?;
     }
@@ -75,7 +75,7 @@ async fn find(own: &Migration) -> Result<Option<Found>> {
     names.retain(|name| own.selection.selects(name));
     names.extend(originals.iter().cloned());
     let pairs = names.iter().map(|name| {
-        persist_aloud(&own.report, "waiting", async move || {
+        retry_with_warning(&own.report, "waiting", async move || {
             Ok((sides.old.stream(name).await?, sides.new.stream(name).await?))
         })
     });
@@ -98,14 +98,14 @@ async fn find(own: &Migration) -> Result<Option<Found>> {
                     "its unfinished copy stays, because the old side lacks the stream. Delete it \
                      with --abort --stream {name}"
                 );
-                own.report.tell_of("note", name, text);
+                own.report.emit_for_stream("note", name, text);
             }
             Some(original) if copy.created != configs::created(&original) => {}
             Some(_) if is_filling => copies.push(name.to_owned()),
             Some(_) => {
                 let text = "is open on the new side, and may have new messages there. Finish with \
                             --cut-over, leave it out with --skip, or delete it there to give those up";
-                own.report.tell_of("blocked", name, text);
+                own.report.emit_for_stream("blocked", name, text);
                 is_too_late = true;
             }
         }
@@ -130,12 +130,15 @@ pub(super) async fn without_new_side<'a>(
             .map_err(|it| report.placed(it))?;
         Ok((old, names, report))
     });
-    let put_back = put_all_back(all(each).await?, u64::MAX).await;
+    let put_back = restore_accounts(all(each).await?, u64::MAX).await;
     Ok(tell(report, put_back, 0))
 }
 
 /// Restores the selected streams. Also reports unselected ones that an unfinished cut-over fenced.
-async fn put_all_back(accounts: Vec<(&Side, Vec<String>, &Report)>, epoch: u64) -> PutBack {
+async fn restore_accounts(
+    accounts: Vec<(&Side, Vec<String>, &Report)>,
+    epoch: u64,
+) -> RollbackSummary {
     let each = accounts.iter().map(async |(old, names, report)| {
         // The rollback continues without the streams that do not respond.
         let listed = old.streams().await.unwrap_or_default();
@@ -150,7 +153,7 @@ async fn put_all_back(accounts: Vec<(&Side, Vec<String>, &Report)>, epoch: u64) 
         let originals: Vec<_> = originals.collect();
         for (name, stream) in unchosen {
             if configs::fence_of(stream).is_some_and(|it| it.last_seq.is_none()) {
-                report.tell_of(
+                report.emit_for_stream(
                     "note",
                     name,
                     "stays fenced, because this run has not chosen it",
@@ -159,7 +162,7 @@ async fn put_all_back(accounts: Vec<(&Side, Vec<String>, &Report)>, epoch: u64) 
         }
         originals
     });
-    let originals = side_by_side(WIDTH, each).await.into_iter().flatten();
+    let originals = run_concurrently(WIDTH, each).await.into_iter().flatten();
     put_back(originals.collect(), epoch).await
 }
 
@@ -172,7 +175,7 @@ async fn chosen(old: &Side, selection: &Selection) -> Result<Vec<String>> {
 }
 
 /// Reports the result. Returns whether all streams were restored.
-fn tell(report: &Report, put_back: PutBack, copies: usize) -> bool {
+fn tell(report: &Report, put_back: RollbackSummary, copies: usize) -> bool {
     let state = match put_back.left {
         0 => "Aborted. The old side serves".to_owned(),
         left => format!(

@@ -12,13 +12,13 @@ use super::flows::Flows;
 use super::migration::{Interruption, Migration};
 use super::old_side;
 use super::origins::{self, Ends, OriginId};
-use super::record::Hold;
+use super::record::CutOverLock;
 use super::survey::is_gone;
 use crate::client::{ConsumerInfo, REQUESTS_MAX, StreamInfo};
 use crate::copy::{MovedConsumer, Proof, StreamAcks, StreamCopy, configs, is_feed};
 use crate::failure::{Failure, Result};
 use crate::report::Report;
-use crate::tasks::{persist_aloud, side_by_side, wall_nanos};
+use crate::tasks::{retry_with_warning, run_concurrently, wall_nanos};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -50,20 +50,20 @@ pub(super) struct Closing<'a> {
 /// Closes all streams of a cut-over.
 pub(super) struct Closer<'a, 's> {
     pub(super) streams: &'s mut [Closing<'a>],
-    pub(super) hold: &'s Hold<'a>,
+    pub(super) hold: &'s CutOverLock<'a>,
     pub(super) report: &'s Report,
     pub(super) interruption: &'s Interruption,
 }
 
 /// The context for finishing one group of streams, with the results of the earlier groups.
 struct Round<'a> {
-    hold: &'a Hold<'a>,
+    hold: &'a CutOverLock<'a>,
     /// The last sequence of each finished stream, keyed by stream index.
     finished: &'a BTreeMap<usize, u64>,
     began: Instant,
 }
 
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the fenced side may take to settle: `REST_MAX` for consumers, and `DRAIN_MAX` for
 /// sources, which contact their origins once per second.
 const REST_MAX: Duration = Duration::from_millis(500);
@@ -138,7 +138,7 @@ impl<'a> Closer<'a, '_> {
                 self.interruption.check()?;
                 hold.confirm().await
             };
-            persist_aloud(self.report, "the cut-over waits", confirm).await?;
+            retry_with_warning(self.report, "the cut-over waits", confirm).await?;
         }
         let mut others = flows.others.concat();
         others.sort_unstable();
@@ -217,7 +217,7 @@ impl<'a> Closer<'a, '_> {
         };
         let text = "another stream sources it, and it still takes messages from its own sources. \
                     Stop those for the cut-over";
-        Err(stream.placed(Failure::lasting(text)))
+        Err(stream.placed(Failure::permanent(text)))
     }
 
     /// Runs `step` with retries on the streams at `places` (ascending indexes), or on all streams.
@@ -237,11 +237,11 @@ impl<'a> Closer<'a, '_> {
             .filter(|it| is_chosen(&it.0));
         let each = streams.map(async |(_, stream)| {
             let state = "the cut-over waits, and Ctrl-C undoes it";
-            let result = persist_aloud(&stream.own.report, state, async || {
+            let result = retry_with_warning(&stream.own.report, state, async || {
                 interruption.check()?;
                 let result = match stream.copy.is_void {
                     _ if has_failed.get() || stream.is_deleted => Ok(()),
-                    Some(why) => Err(Failure::lasting(why)),
+                    Some(why) => Err(Failure::permanent(why)),
                     None => step(stream).await,
                 };
                 if result.is_err() && stream.check_deletion().await {
@@ -252,7 +252,10 @@ impl<'a> Closer<'a, '_> {
             let result = result.await.inspect_err(|_| has_failed.set(true));
             result.map_err(|it| stream.placed(it))
         });
-        side_by_side(REQUESTS_MAX, each).await.into_iter().collect()
+        run_concurrently(REQUESTS_MAX, each)
+            .await
+            .into_iter()
+            .collect()
     }
 }
 
@@ -325,7 +328,7 @@ impl<'a> Closing<'a> {
         let is_idle = |it: &ConsumerInfo| it.num_ack_pending == 0 || is_feed(&it.config.known);
         loop {
             if !self.consumers.iter().all(is_idle) {
-                own.hear_acks().await;
+                own.flush_acks().await;
                 (own.acks.borrow_mut()).prune(stream, &self.consumers, wall_nanos());
             }
             let acks = own.acks.borrow().of(stream).cloned().unwrap_or_default();
@@ -342,13 +345,13 @@ impl<'a> Closing<'a> {
                 known.prune(stream, &self.consumers, wall_nanos());
                 return Ok(known.of(stream).cloned().unwrap_or_default());
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Fences the original and waits for in-flight publishes, so that clients can add no more
     /// messages.
-    async fn fence(&mut self, hold: &Hold<'_>) -> Result<()> {
+    async fn fence(&mut self, hold: &CutOverLock<'_>) -> Result<()> {
         let old = &self.own.sides.old;
         let copy = &mut self.copy;
         let is_foreign = configs::fence_of(&copy.original).is_some_and(|it| it.epoch != hold.epoch);
@@ -361,7 +364,7 @@ impl<'a> Closing<'a> {
             // The fence holds the creation time of the stream that was last seen under this name.
             if !is_foreign && fenced.created != copy.original.created {
                 copy.note_replacement();
-                return Err(Failure::passing("the stream was created again"));
+                return Err(Failure::transient("the stream was created again"));
             }
             copy.observe(fenced);
         }
@@ -374,7 +377,7 @@ impl<'a> Closing<'a> {
         if original.state.last_seq >= last? && !configs::takes_publishes(original) {
             Ok(())
         } else {
-            Err(Failure::passing("the stream still takes messages"))
+            Err(Failure::transient("the stream still takes messages"))
         }
     }
 
@@ -416,13 +419,13 @@ impl<'a> Closing<'a> {
         let is_whole =
             later.state.last_seq == self.copy.state.last_seq || later.config.known.has_origins();
         if proof != Proof::Equal || !is_whole || configs::takes_publishes(later) {
-            return Err(Failure::passing("the stream keeps changing"));
+            return Err(Failure::transient("the stream keeps changing"));
         }
         let positions = origins::positions(self.own, (&earlier, later), sightings, &ends);
         let positions = positions.map_err(|origin| {
             let text = origins::unknown_position(self.own, later.name(), origin);
             if round.began.elapsed() < POSITION_MAX {
-                Failure::passing(text)
+                Failure::transient(text)
             } else {
                 Failure::obstacle(text)
             }
@@ -459,7 +462,7 @@ impl<'a> Closing<'a> {
             if origins::has_drained(&original, &inside) || waited > DRAIN_MAX {
                 return Ok((original, ends));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -467,7 +470,7 @@ impl<'a> Closing<'a> {
     /// has advanced since the last poll is removed from `ends`.
     async fn watch_outside(&mut self, ends: &mut Ends) {
         let sightings = Some(self.copy.verified.sightings());
-        for source in origins::unshown(self.own, &self.copy.original, sightings) {
+        for source in origins::sources_without_position(self.own, &self.copy.original, sightings) {
             let id = origins::id_of(&source.name, &source.external);
             if self.origins.contains_key(&id) {
                 continue;

@@ -12,7 +12,7 @@ use super::follow::Follower;
 use super::late_changes::{LATE_BYTES_MAX, LateChanges};
 use super::migration::{Interruption, Migration};
 use super::old_side::{self, Original};
-use super::record::{Hold, Phase};
+use super::record::{CutOverLock, Phase};
 use super::survey::{Movable, Survey, is_gone};
 use super::watch::{self, Watch, Watched};
 use super::{gate, repeats, runs, switch};
@@ -20,7 +20,7 @@ use crate::client::REQUESTS_MAX;
 use crate::copy::configs;
 use crate::failure::{Failure, Result};
 use crate::report::{Report, count, counted};
-use crate::tasks::{all, first, persist, persist_aloud, side_by_side};
+use crate::tasks::{all, first, persist, retry_with_warning, run_concurrently};
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -64,7 +64,7 @@ async fn close_and_open<'a>(
     accounts: &'a [Migration],
     report: &Report,
     interruption: &Interruption,
-) -> Result<Option<(Hold<'a>, Vec<Watch<'a>>)>> {
+) -> Result<Option<(CutOverLock<'a>, Vec<Watch<'a>>)>> {
     let prepared = interruption.unless(prepare(accounts, report)).await;
     interruption.check()?;
     let Some((mut followers, surveys)) = prepared.transpose()?.flatten() else {
@@ -86,7 +86,7 @@ async fn close_and_open<'a>(
         let place = accounts.iter().position(|it| std::ptr::eq(it, own));
         surveys[place.expect("it is one of them")].kinds(own)
     };
-    let hold = Hold::take(accounts, kinds, fenced.unwrap_or(0), Phase::Closing).await?;
+    let hold = CutOverLock::take(accounts, kinds, fenced.unwrap_or(0), Phase::Closing).await?;
     // Only in this case is it certain, without reading the record, that no copy is open.
     let mut is_alone = fenced.is_none() && hold.earlier.is_none_or(|it| it == Phase::Open);
     let decided = async {
@@ -108,7 +108,7 @@ async fn close_and_open<'a>(
         check_repeats(&streams, accounts[0].choices.max_repeats, report)?;
         interruption.check()?;
         is_alone = false;
-        persist_aloud(report, "the decision waits", async || {
+        retry_with_warning(report, "the decision waits", async || {
             hold.decide_to_open().await
         })
         .await?;
@@ -136,11 +136,14 @@ async fn close_and_open<'a>(
     }
     for group in &opening {
         let each = group.iter().map(|place| open(&streams[*place]));
-        let opened: Result<()> = side_by_side(REQUESTS_MAX, each).await.into_iter().collect();
+        let opened: Result<()> = run_concurrently(REQUESTS_MAX, each)
+            .await
+            .into_iter()
+            .collect();
         opened.map_err(|it| it.at("the old side stays fenced; run --cut-over again"))?;
     }
     let seconds = fenced_at.elapsed().as_secs_f64();
-    streams.iter().for_each(tell_of_stream);
+    streams.iter().for_each(report_moved_stream);
     let text = format!("The new side is open, {seconds:.3} s after the fence");
     report.tell("opened", text, json!({ "seconds": seconds }));
     let mut streams = streams.into_iter().peekable();
@@ -202,7 +205,7 @@ async fn prepare<'a>(
             let each = accounts
                 .iter()
                 .zip(&surveys)
-                .map(|(own, it)| gate::tell_of_obstacles(own, it));
+                .map(|(own, it)| gate::report_obstacles(own, it));
             let is_clear = !all(each).await?.contains(&false);
             return Ok(is_clear.then_some((followers, surveys)));
         }
@@ -230,7 +233,7 @@ async fn get_ready(follower: &mut Follower<'_>) -> Result<Survey> {
     // Streams and consumers may have been created or deleted during the copy.
     let survey = Survey::take(own).await?;
     if own.run.has_successor() {
-        return Err(Failure::lasting("another run has taken over"));
+        return Err(Failure::permanent("another run has taken over"));
     }
     Ok(survey)
 }
@@ -258,9 +261,9 @@ fn check_repeats(streams: &[Closing<'_>], limit: Option<u64>, report: &Report) -
     let is_allowed = repeats::are_allowed(limit, repeats, report);
     for (stream, consumer) in consumers().filter(|it| it.1.differences.repeats > 0) {
         let tell = if is_allowed {
-            watch::tell_of_repeats
+            watch::report_repeats
         } else {
-            repeats::tell_ahead
+            repeats::report_expected_repeats
         };
         tell(
             stream.own,
@@ -279,14 +282,14 @@ async fn open(stream: &Closing<'_>) -> Result<()> {
     let copy = &stream.copy;
     let last = copy.state.last_seq + copy.reserve(stream.takes_from_outside());
     let open = async || copy.open(&own.sides, last).await;
-    let opened = persist_aloud(&own.report, "the opening waits", open).await;
+    let opened = retry_with_warning(&own.report, "the opening waits", open).await;
     opened.map_err(|it| stream.placed(it))
 }
 
 /// Rolls back so that the old side serves again, if the record allows it. With `is_alone`, proceeds
 /// even if the new side is unreachable. `undone` is the message for a successful rollback.
 async fn undo(
-    hold: &Hold<'_>,
+    hold: &CutOverLock<'_>,
     streams: &[Closing<'_>],
     is_alone: bool,
     (failure, undone): (Failure, &str),
@@ -308,10 +311,10 @@ async fn undo(
         } else {
             std::future::pending().await
         }
-        Err(Failure::passing("the new side does not answer"))
+        Err(Failure::transient("the new side does not answer"))
     };
     let decided: Result<_> = first(decide, is_late).await;
-    let stop = |text: &str| Failure::lasting(format!("{text}: {failure}"));
+    let stop = |text: &str| Failure::permanent(format!("{text}: {failure}"));
     match &decided {
         Ok((Some(Phase::Opening), _)) => {
             return stop(
@@ -375,7 +378,7 @@ async fn undo(
     }
 }
 
-fn tell_of_stream(stream: &Closing<'_>) {
+fn report_moved_stream(stream: &Closing<'_>) {
     let report = &stream.own.report;
     let name = stream.copy.name();
     let state = &stream.copy.state;
@@ -395,7 +398,7 @@ fn tell_of_stream(stream: &Closing<'_>) {
             "leaves out the next {}, which the old side may still use",
             counted(reserved, "sequence")
         );
-        report.tell_of("note", name, text);
+        report.emit_for_stream("note", name, text);
     }
     for consumer in &stream.moved {
         let differences = consumer.differences;
@@ -416,7 +419,7 @@ fn tell_of_stream(stream: &Closing<'_>) {
             if count > 0 {
                 let messages = counted(count, "message");
                 let consumer = &consumer.name;
-                report.tell_of(
+                report.emit_for_stream(
                     "note",
                     name,
                     format!("there are {messages} that the consumer {consumer} {what}"),

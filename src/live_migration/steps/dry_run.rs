@@ -66,12 +66,12 @@ async fn describe(own: &Migration, survey: &Survey) -> Result<()> {
         });
         own.report.tell("stream", text, fields);
         for note in differences(own, &survey.movable, stream, unacknowledged.get(name)) {
-            own.report.tell_of("note", name, note);
+            own.report.emit_for_stream("note", name, note);
         }
     }
     for original in &survey.moved {
         own.report
-            .tell_of("note", original.name(), "has moved already");
+            .emit_for_stream("note", original.name(), "has moved already");
     }
     if !can_pause(&own.sides.old)
         && survey

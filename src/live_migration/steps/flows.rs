@@ -7,7 +7,7 @@
 use super::closing::Closing;
 use super::origins::{id_of, look_up};
 use crate::copy::configs;
-use crate::tasks::{WIDTH, side_by_side};
+use crate::tasks::{WIDTH, run_concurrently};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_api::config::{StreamConfig, overlap};
 
@@ -59,7 +59,7 @@ impl Flows {
             (certain, possible)
         });
         let (origins, mut feeders): (Vec<_>, Vec<BTreeSet<usize>>) =
-            side_by_side(WIDTH, each).await.into_iter().unzip();
+            run_concurrently(WIDTH, each).await.into_iter().unzip();
         let config = |place: usize| &all[place].copy.original.config.known;
         let republishers: BTreeSet<usize> = (0..all.len())
             .filter(|it| config(*it).republish.is_some())

@@ -5,13 +5,13 @@
 //! consumer nor a request.
 
 use super::migration::{Interruption, Migration};
-use super::survey::{Standing, Survey, is_gone, is_of_mqtt, standing_of};
+use super::survey::{StreamStatus, Survey, is_gone, is_of_mqtt, stream_status};
 use super::{for_accounts, record, repeats, runs};
 use crate::client::StreamInfo;
 use crate::copy::StreamCopy;
 use crate::failure::{Failure, Result};
 use crate::report::{Progress, Report, counted};
-use crate::tasks::{all, first, persist, side_by_side, wall_nanos};
+use crate::tasks::{all, first, persist, run_concurrently, wall_nanos};
 use futures_util::future::try_join_all;
 use serde_json::json;
 use std::cell::Cell;
@@ -100,7 +100,7 @@ impl<'a> Follower<'a> {
         let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
         runs::claim(own, &survey.kinds(own), &names).await?;
         for name in &survey.stale {
-            persist(async || standing_of(own, name, true).await).await?;
+            persist(async || stream_status(own, name, true).await).await?;
         }
         let mut follower = Follower {
             own,
@@ -135,7 +135,7 @@ impl<'a> Follower<'a> {
     async fn follow(&mut self, note_level: &dyn Fn()) -> Result<()> {
         let report = &self.own.report;
         let mut has_caught_up = false;
-        while !self.is_relieved() {
+        while !self.is_taken_over() {
             match self.round_with_progress().await {
                 Ok(false) => continue,
                 Ok(true) => {
@@ -145,7 +145,7 @@ impl<'a> Follower<'a> {
                     }
                 }
                 // Keep running, so that acks are still observed while the new side is full.
-                Err(failure) if failure.is_lack_of_room() => {
+                Err(failure) if failure.is_out_of_space() => {
                     report.warn(failure.at("waiting for room"))
                 }
                 Err(failure) => return Err(report.placed(failure)),
@@ -172,14 +172,14 @@ impl<'a> Follower<'a> {
             let repeats = repeats::count_with_acks(own, copy, &consumers).await.ok()?;
             Some((copy.name().to_owned(), repeats))
         });
-        for (stream, repeats) in side_by_side(WIDTH, each).await.into_iter().flatten() {
+        for (stream, repeats) in run_concurrently(WIDTH, each).await.into_iter().flatten() {
             for (consumer, count) in repeats {
                 let told = self
                     .repeats
                     .entry((stream.clone(), consumer.clone()))
                     .or_default();
                 if !(told.div_ceil(2)..=*told * 2).contains(&count) {
-                    repeats::tell_ahead(own, &stream, &consumer, count);
+                    repeats::report_expected_repeats(own, &stream, &consumer, count);
                     *told = count;
                 }
             }
@@ -188,7 +188,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Whether later runs have taken over all of this follower's streams.
-    pub(super) fn is_relieved(&self) -> bool {
+    pub(super) fn is_taken_over(&self) -> bool {
         let run = &self.own.run;
         run.has_successor() && self.copies.keys().all(|name| run.has_lost(name))
     }
@@ -262,7 +262,7 @@ impl<'a> Follower<'a> {
             }
             false
         });
-        let are_level = side_by_side(WIDTH, turns).await;
+        let are_level = run_concurrently(WIDTH, turns).await;
         let is_level = !are_level.contains(&false);
         failure.take().map_or(Ok(is_level), Err)
     }
@@ -271,7 +271,7 @@ impl<'a> Follower<'a> {
     pub(super) async fn refresh(&mut self) -> Result<()> {
         let own = self.own;
         self.copies.retain(|name, _| !own.run.has_lost(name));
-        own.hear_acks().await;
+        own.flush_acks().await;
         let mut unseen: BTreeSet<String> = self.copies.keys().cloned().collect();
         let listed = if own.selection.streams.is_empty() {
             own.sides.old.streams().await?
@@ -295,7 +295,7 @@ impl<'a> Follower<'a> {
                     self.copies.remove(name);
                     own.verified.borrow_mut().remove(name);
                     let text = "the old side has lost or deleted it, so its copy is deleted";
-                    own.report.tell_of("note", name, text);
+                    own.report.emit_for_stream("note", name, text);
                 }
             }
         }
@@ -317,14 +317,14 @@ impl<'a> Follower<'a> {
         if is_known || !is_own || is_of_mqtt(name) {
             return Ok(());
         }
-        match standing_of(self.own, name, true).await?.0 {
-            Standing::Movable(stream) => self.adopt(stream.original),
-            Standing::Absent | Standing::Orphan => {}
-            Standing::Moved(_) => drop(self.ignored.insert(name.to_owned())),
-            Standing::Blocked(why) => {
+        match stream_status(self.own, name, true).await?.0 {
+            StreamStatus::Movable(stream) => self.adopt(stream.original),
+            StreamStatus::Absent | StreamStatus::Orphan => {}
+            StreamStatus::Moved(_) => drop(self.ignored.insert(name.to_owned())),
+            StreamStatus::Blocked(why) => {
                 self.own
                     .report
-                    .tell_of("blocked", name, format!("cannot move: {why}"));
+                    .emit_for_stream("blocked", name, format!("cannot move: {why}"));
                 self.ignored.insert(name.to_owned());
             }
         }
@@ -344,7 +344,7 @@ impl<'a> Follower<'a> {
                 own.acks.borrow_mut().prune(name, &consumers, wall_nanos());
             }
         });
-        side_by_side(WIDTH, each).await;
+        run_concurrently(WIDTH, each).await;
     }
 
     fn progress(&self) -> Progress {

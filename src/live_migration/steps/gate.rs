@@ -7,13 +7,13 @@
 use super::flows::republishes_into;
 use super::migration::Migration;
 use super::origins::{self, drained_origin};
-use super::survey::{Movable, Survey, is_gone, tell_of_clocks};
+use super::survey::{Movable, Survey, is_gone, report_clock_skew};
 use super::{for_accounts, new_side, repeats, runs};
 use crate::client::StreamInfo;
 use crate::copy::{StreamCopy, configs};
 use crate::failure::{Failure, Result};
 use crate::report::{Report, count, counted};
-use crate::tasks::{WIDTH, persist, side_by_side};
+use crate::tasks::{WIDTH, persist, run_concurrently};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -34,17 +34,17 @@ pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bo
             Ok(None) => Ok(true),
             _ if is_gone(own, &stream.original).await => {
                 own.report
-                    .tell_of("note", name, "was deleted during the comparison");
+                    .emit_for_stream("note", name, "was deleted during the comparison");
                 Ok(true)
             }
             Ok(Some(difference)) => {
-                own.report.tell_of("blocked", name, difference);
+                own.report.emit_for_stream("blocked", name, difference);
                 Ok(false)
             }
             Err(failure) => Err(own.report.placed(failure.at(name))),
         }
     });
-    let equal: Vec<bool> = side_by_side(COMPARED_AT_ONCE, each)
+    let equal: Vec<bool> = run_concurrently(COMPARED_AT_ONCE, each)
         .await
         .into_iter()
         .collect::<Result<_>>()?;
@@ -72,7 +72,7 @@ pub(super) async fn check(accounts: &[Migration], report: &Report) -> Result<(Ve
         let has_room = new_side::check(own, &mut survey).await?;
         let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
         runs::load(own, &names).await?;
-        let is_clear = has_room & tell_of_obstacles(own, &survey).await?;
+        let is_clear = has_room & report_obstacles(own, &survey).await?;
         let repeats = repeats::announce(own, &survey.movable).await?;
         Ok((survey, is_clear, repeats))
     });
@@ -85,12 +85,12 @@ pub(super) async fn check(accounts: &[Migration], report: &Report) -> Result<(Ve
 
 /// Reports the obstacles that changes on the old side can introduce. Returns `true` if there are
 /// none.
-pub(super) async fn tell_of_obstacles(own: &Migration, survey: &Survey) -> Result<bool> {
+pub(super) async fn report_obstacles(own: &Migration, survey: &Survey) -> Result<bool> {
     let answers = survey
         .movable
         .iter()
         .filter_map(|it| Some((it.copy.as_ref()?, &it.original)));
-    let is_clear = survey.tell(own) & tell_of_clocks(own, answers);
+    let is_clear = survey.tell(own) & report_clock_skew(own, answers);
     let mut staying = if own.selection.has_all() {
         Vec::new()
     } else {
@@ -115,22 +115,22 @@ pub(super) async fn tell_of_obstacles(own: &Migration, survey: &Survey) -> Resul
         }
         let verified = own.verified.borrow().get(name).cloned();
         let sightings = verified.as_ref().map(|it| it.sightings());
-        for source in origins::unshown(own, original, sightings) {
+        for source in origins::sources_without_position(own, original, sightings) {
             if origins::look_up(own, source).await.is_none() {
                 let text = origins::unknown_position(own, name, &source.name);
                 if sightings.is_some() {
 all.push(text)
 } else {
-own.report.tell_of("note", name, format!("the cut-over may stop, if {text}"))
+own.report.emit_for_stream("note", name, format!("the cut-over may stop, if {text}"))
 }
             }
         }
         for why in &all {
-            own.report.tell_of("blocked", name, format!("cannot be cut over yet: {why}"));
+            own.report.emit_for_stream("blocked", name, format!("cannot be cut over yet: {why}"));
         }
         all.is_empty()
     });
-    Ok(is_clear & !side_by_side(WIDTH, each).await.contains(&false))
+    Ok(is_clear & !run_concurrently(WIDTH, each).await.contains(&false))
 }
 
 /// Describes the difference, or returns `None` if the copy has every message that the original had
@@ -157,7 +157,7 @@ async fn compare(own: &Migration, original: &StreamInfo) -> Result<Option<String
     };
     let now = own.sides.old.stream_with(name, &Value::Null).await?;
     if configs::created(&now) != configs::created(original) {
-        return Err(Failure::lasting("the stream was created anew"));
+        return Err(Failure::permanent("the stream was created anew"));
     } else if copied > now.state.last_seq {
         return block("the old side has lost its last messages, which its copy has".to_owned());
     }

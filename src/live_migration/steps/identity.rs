@@ -51,7 +51,7 @@ async fn account_of(side: &Side) -> Result<Option<String>> {
     let connection = side.connection().await?;
     match connection.request(USER_INFO, b"", b"").payload().await {
         Ok(reply) => {
-            let reply: Value = serde_json::from_slice(&reply).map_err(Failure::lasting)?;
+            let reply: Value = serde_json::from_slice(&reply).map_err(Failure::permanent)?;
             Ok(reply["data"]["account"].as_str().map(str::to_owned))
         }
         Err(_) => {

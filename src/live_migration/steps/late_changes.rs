@@ -8,8 +8,8 @@ use super::closing::{Closer, Closing};
 use super::flows::Flows;
 use super::for_accounts;
 use super::migration::{Interruption, Migration};
-use super::record::Hold;
-use super::survey::{Standing, Survey, is_of_mqtt, standing_of};
+use super::record::CutOverLock;
+use super::survey::{StreamStatus, Survey, is_of_mqtt, stream_status};
 use crate::client::StreamInfo;
 use crate::copy::{StreamCopy, configs};
 use crate::failure::{Failure, Result};
@@ -25,7 +25,7 @@ pub(super) const LATE_BYTES_MAX: u64 = 4 << 20;
 pub(super) struct LateChanges<'a, 's> {
     pub(super) accounts: &'a [Migration],
     pub(super) surveys: &'s [Survey],
-    pub(super) hold: &'s Hold<'a>,
+    pub(super) hold: &'s CutOverLock<'a>,
     pub(super) report: &'s Report,
     pub(super) interruption: &'s Interruption,
 }
@@ -48,7 +48,7 @@ impl<'a> LateChanges<'a, '_> {
             if !(kept.iter()).any(|it| std::ptr::eq(it.own, stream.own) && it.copy.name() == name) {
                 persist(async || stream.own.sides.delete_copy(name).await).await?;
                 let text = "was deleted during the cut-over, so its copy is deleted";
-                stream.own.report.tell_of("note", name, text);
+                stream.own.report.emit_for_stream("note", name, text);
             }
             Ok(())
         });
@@ -119,17 +119,17 @@ impl<'a> LateChanges<'a, '_> {
 
 /// Admits a new stream to the cut-over. Returns `None` if it has already been deleted again.
 async fn admit<'a>(own: &'a Migration, name: &str) -> Result<Option<Closing<'a>>> {
-    let why = match persist(async || standing_of(own, name, true).await)
+    let why = match persist(async || stream_status(own, name, true).await)
         .await?
         .0
     {
-        Standing::Movable(stream) if stream.original.state.bytes <= LATE_BYTES_MAX => {
+        StreamStatus::Movable(stream) if stream.original.state.bytes <= LATE_BYTES_MAX => {
             own.acks.borrow_mut().track(name);
             return Ok(Some(Closing::new(own, StreamCopy::new(stream.original))));
         }
-        Standing::Movable(_) => "is too large to copy now. Run that again".to_owned(),
-        Standing::Blocked(why) => format!("cannot move: {why}"),
-        Standing::Moved(_) | Standing::Orphan | Standing::Absent => return Ok(None),
+        StreamStatus::Movable(_) => "is too large to copy now. Run that again".to_owned(),
+        StreamStatus::Blocked(why) => format!("cannot move: {why}"),
+        StreamStatus::Moved(_) | StreamStatus::Orphan | StreamStatus::Absent => return Ok(None),
     };
     Err(Failure::obstacle(format!("it was created during the cut-over, and {why}")).at(name))
 }

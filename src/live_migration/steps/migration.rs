@@ -2,7 +2,7 @@
 //! acks.
 
 use super::runs::OwnRun;
-use crate::arguments::{Choices, Selection};
+use crate::arguments::{MigrationOptions, Selection};
 use crate::client::{Connection, Delivery};
 use crate::copy::{Acks, Sides, Verified};
 use crate::failure::{Failure, Result};
@@ -20,7 +20,7 @@ use trunkline_api::json::Time;
 
 pub(super) struct Migration {
     pub(super) sides: Sides,
-    pub(super) choices: Rc<Choices>,
+    pub(super) choices: Rc<MigrationOptions>,
     pub(super) selection: Selection,
     pub(super) report: Report,
     pub(super) moving: Rc<Moving>,
@@ -43,7 +43,7 @@ pub(super) struct Interruption(Arc<AtomicBool>);
 impl Migration {
     pub(super) fn new(
         sides: Sides,
-        (choices, selection): (Rc<Choices>, Selection),
+        (choices, selection): (Rc<MigrationOptions>, Selection),
         report: Report,
         moving: Rc<Moving>,
     ) -> Migration {
@@ -63,13 +63,13 @@ impl Migration {
 
     /// Subscribes to the old side's acks if necessary, and processes those in flight. A failure
     /// loses no message, so it is only a warning. Returns whether acks are being observed.
-    pub(super) async fn hear_acks(&self) -> bool {
+    pub(super) async fn flush_acks(&self) -> bool {
         let heard = async {
             let connection = self.ack_connection().await?;
             connection.flush().await?;
             match connection.refusal.take() {
                 refusal if refusal.is_empty() => Ok(()),
-                refusal => Err(Failure::lasting(refusal)),
+                refusal => Err(Failure::permanent(refusal)),
             }
         };
         let Err(failure) = heard.await else {
@@ -112,7 +112,7 @@ impl Interruption {
 
     pub(super) fn check(&self) -> Result<()> {
         if self.0.load(Relaxed) {
-            Err(Failure::lasting("interrupted"))
+            Err(Failure::permanent("interrupted"))
         } else {
             Ok(())
         }

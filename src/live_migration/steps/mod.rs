@@ -42,7 +42,7 @@ use crate::client::{REQUESTS_MAX, Side};
 use crate::copy::{Load, Sides};
 use crate::failure::Result;
 use crate::report::Report;
-use crate::tasks::{WIDTH, all, side_by_side};
+use crate::tasks::{WIDTH, all, run_concurrently};
 use migration::{Interruption, Migration};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -127,7 +127,7 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
         .iter()
         .flat_map(|it| [&it.sides.old, &it.sides.new]);
     let flushed = sides.map(async |side| side.connection().await?.flush().await);
-    let _ = tokio::time::timeout(Duration::from_secs(2), side_by_side(WIDTH, flushed)).await;
+    let _ = tokio::time::timeout(Duration::from_secs(2), run_concurrently(WIDTH, flushed)).await;
     outcome
 }
 

@@ -2,7 +2,7 @@
 //! that its clock is correct.
 
 use super::migration::Migration;
-use super::survey::{Movable, Survey, tell_of_clocks};
+use super::survey::{Movable, Survey, report_clock_skew};
 use crate::copy::{configs, own_config, probe};
 use crate::failure::Result;
 use crate::report::{bytes, counted};
@@ -19,7 +19,7 @@ pub(super) async fn check(own: &Migration, survey: &mut Survey) -> Result<bool> 
     check_placements(own, survey).await;
     let mut is_clear = true;
     for storage in [Storage::File, Storage::Memory] {
-        is_clear &= check_room(own, &survey.movable, storage).await?;
+        is_clear &= check_capacity(own, &survey.movable, storage).await?;
     }
     Ok(is_clear & check_clocks(own, &survey.movable).await?)
 }
@@ -74,7 +74,7 @@ async fn find_overlaps(own: &Migration, survey: &mut Survey) -> Result<()> {
 }
 
 /// Returns whether the new side has capacity for these streams, as far as a client can determine.
-async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> Result<bool> {
+async fn check_capacity(own: &Migration, streams: &[Movable], storage: Storage) -> Result<bool> {
     let uncopied = streams.iter().filter(|it| it.copy.is_none()).count();
     let streams: Vec<_> = streams
         .iter()
@@ -172,12 +172,12 @@ async fn check_clocks(own: &Migration, streams: &[Movable]) -> Result<bool> {
         return Ok(true);
     };
     let wanted = configs::of_copy(first, &own.sides);
-    // `check_room` has already reported why the new side accepts no stream.
+    // `check_capacity` has already reported why the new side accepts no stream.
     let Ok(probe) = probe(&own.sides.new, &wanted).await else {
         return Ok(true);
     };
     let original = persist(async || own.sides.old.stream(first.name()).await).await?;
-    Ok(tell_of_clocks(
+    Ok(report_clock_skew(
         own,
         original.iter().map(|it| (&probe.stream, it)),
     ))

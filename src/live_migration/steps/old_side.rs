@@ -4,7 +4,7 @@ use crate::client::{ConsumerInfo, REQUESTS_MAX, Side, StreamInfo, is_at_least};
 use crate::copy::{configs, is_feed};
 use crate::failure::{Failure, Result, unless_absent};
 use crate::report::Report;
-use crate::tasks::{persist_for, side_by_side};
+use crate::tasks::{retry_for, run_concurrently};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ const BARRIER: &[u8] = b"NATS/1.0\r\nNats-Expected-Last-Sequence: 46116860184273
 /// If a stream does not respond to the barrier, the time allowed for earlier messages to be stored.
 const QUIET: Duration = Duration::from_millis(500);
 /// How long a rollback waits for a stream or consumer. A nats-server election takes up to 10 s.
-const UNDO_PATIENCE: Duration = Duration::from_secs(15);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A run removes a fence only within this time of reading it. Once a later run has written its
 /// epoch to the fence and waited twice this time, no earlier run can remove it.
@@ -106,7 +106,7 @@ pub(super) struct Original<'a> {
 
 /// The result of a rollback.
 #[derive(Default)]
-pub(super) struct PutBack {
+pub(super) struct RollbackSummary {
     /// Number of streams that had a fence or a pause.
     pub(super) streams: usize,
     /// Number of streams that may still have a fence or a pause.
@@ -117,29 +117,29 @@ pub(super) struct PutBack {
 
 /// Removes each stream's fence and pauses independently, and reports failures. Skips streams fenced
 /// by a cut-over later than `epoch`.
-pub(super) async fn put_back(mut originals: Vec<Original<'_>>, epoch: u64) -> PutBack {
+pub(super) async fn put_back(mut originals: Vec<Original<'_>>, epoch: u64) -> RollbackSummary {
     originals.sort_by_key(|it| it.turn);
-    let mut total = PutBack::default();
+    let mut total = RollbackSummary::default();
     for group in originals.chunk_by(|one, next| one.turn == next.turn) {
         let each = group.iter().map(async |it| {
             let mut has_changed = false;
-            let step = async || put_one_back(it.old, it.name, epoch, &mut has_changed).await;
-            let result = persist_for(UNDO_PATIENCE, step).await;
+            let step = async || restore_stream(it.old, it.name, epoch, &mut has_changed).await;
+            let result = retry_for(ROLLBACK_TIMEOUT, step).await;
             (it, has_changed, unless_absent(result, &STREAM_NOT_FOUND))
         });
-        for (it, has_changed, result) in side_by_side(REQUESTS_MAX, each).await {
+        for (it, has_changed, result) in run_concurrently(REQUESTS_MAX, each).await {
             total.streams += usize::from(has_changed);
             match result {
                 Ok(Some(())) => {}
                 Ok(None) if it.may_be_gone => {}
                 Ok(None) => {
                     let text = "the old side no longer has it";
-                    it.report.tell_of("not_undone", it.name, text);
+                    it.report.emit_for_stream("not_undone", it.name, text);
                     total.gone += 1;
                 }
                 Err(failure) => {
                     it.report
-                        .tell_of("not_undone", it.name, failure.to_string());
+                        .emit_for_stream("not_undone", it.name, failure.to_string());
                     total.left += 1;
                 }
             }
@@ -148,7 +148,7 @@ pub(super) async fn put_back(mut originals: Vec<Original<'_>>, epoch: u64) -> Pu
     total
 }
 
-async fn put_one_back(old: &Side, name: &str, epoch: u64, has_changed: &mut bool) -> Result<()> {
+async fn restore_stream(old: &Side, name: &str, epoch: u64, has_changed: &mut bool) -> Result<()> {
     let unfenced = async {
         let asked_at = Instant::now();
         let original = old.stream_with(name, &Value::Null).await?;
@@ -158,7 +158,7 @@ async fn put_one_back(old: &Side, name: &str, epoch: u64, has_changed: &mut bool
                 return Err(Failure::obstacle("a later cut-over has it"));
             }
             Some(_) if asked_at.elapsed() > lease(old) => {
-                return Err(Failure::passing("the old side answers too slowly"));
+                return Err(Failure::transient("the old side answers too slowly"));
             }
             Some(_) => *has_changed = true,
         }
@@ -191,6 +191,6 @@ async fn put_one_back(old: &Side, name: &str, epoch: u64, has_changed: &mut bool
     if silent.is_empty() {
         result
     } else {
-        result.and_then(|()| Err(Failure::passing("no answer").at(stays(&silent.join(", ")))))
+        result.and_then(|()| Err(Failure::transient("no answer").at(stays(&silent.join(", ")))))
     }
 }

@@ -11,7 +11,7 @@
 
 use super::migration::Migration;
 use crate::client::{SourceInfo, StreamInfo, read_answer};
-use crate::copy::{Sightings, configs};
+use crate::copy::{Provenance, configs};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_api::config::{External, Retention, StreamSource};
@@ -81,10 +81,10 @@ pub(super) fn has_drained(stream: &StreamInfo, ends: &Ends) -> bool {
 
 /// The sources whose position is neither given by the user nor evident from the stream's headers or
 /// info. Only their origins can supply it.
-pub(super) fn unshown<'a>(
+pub(super) fn sources_without_position<'a>(
     own: &'a Migration,
     stream: &'a StreamInfo,
-    sightings: Option<&'a Sightings>,
+    sightings: Option<&'a Provenance>,
 ) -> impl Iterator<Item = &'a StreamSource> {
     let sources = stream.config.known.sources.iter();
     sources.filter(move |source| {
@@ -114,7 +114,7 @@ pub(super) fn unknown_position(own: &Migration, stream: &str, origin: &str) -> S
 pub(super) fn positions<'a>(
     own: &Migration,
     (earlier, later): (&StreamInfo, &'a StreamInfo),
-    sightings: &Sightings,
+    sightings: &Provenance,
     ends: &Ends,
 ) -> Result<Vec<(String, u64)>, &'a str> {
     let is_still = earlier.state.last_seq == later.state.last_seq;

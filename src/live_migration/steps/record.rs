@@ -23,7 +23,7 @@ use crate::client::{Side, StoredMessage};
 use crate::copy::{Session, own_config};
 use crate::failure::{Failure, Result, unless_absent};
 use crate::report::Report;
-use crate::tasks::{persist, persist_aloud, wall_nanos};
+use crate::tasks::{persist, retry_with_warning, wall_nanos};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -65,7 +65,7 @@ pub(super) enum Phase {
 }
 
 /// A run's ownership of the cut-over of its accounts.
-pub(super) struct Hold<'a> {
+pub(super) struct CutOverLock<'a> {
     accounts: &'a [Migration],
     pub(super) epoch: u64,
     /// The phase of the earlier cut-over that this run took over, if any.
@@ -85,7 +85,7 @@ const TAKEN_OVER: &str = "a later run has the cut-over now";
 
 /// If this run has no stream selection, adopts that of earlier runs.
 pub(super) async fn recall(new: &Side, selection: &mut Selection, report: &Report) -> Result<()> {
-    let record = persist_aloud(report, "waiting", async || read(new).await).await?;
+    let record = retry_with_warning(report, "waiting", async || read(new).await).await?;
     let cut_overs = record.cut_overs.iter().map(|it| &it.selection);
     let all = cut_overs.clone().chain(&record.followed);
     let given = selection.clone();
@@ -127,7 +127,7 @@ pub(super) async fn remember(own: &Migration) -> Result<()> {
     persist(async || change(own, &[], remember).await).await
 }
 
-impl<'a> Hold<'a> {
+impl<'a> CutOverLock<'a> {
     /// Acquires the cut-over of `accounts`, even from a stalled run. The new epoch exceeds
     /// `fenced`, the highest epoch in any fence. `phase` is `Closing`, or `Undoing` for an abort.
     pub(super) async fn take(
@@ -135,7 +135,7 @@ impl<'a> Hold<'a> {
         kinds: impl Fn(&Migration) -> Vec<(Storage, i64)>,
         fenced: u64,
         phase: Phase,
-    ) -> Result<Hold<'a>> {
+    ) -> Result<CutOverLock<'a>> {
         let records = for_accounts(accounts, async |own| {
             persist(async || read(&own.sides.new).await).await
         });
@@ -187,11 +187,11 @@ impl<'a> Hold<'a> {
             let each = for_accounts(group, async |own| {
                 let kinds = kinds(own);
                 let write = async || change(own, &kinds, |record| take(own, record)).await;
-                persist_aloud(&own.report, "waiting", write).await
+                retry_with_warning(&own.report, "waiting", write).await
             });
             each.await?;
         }
-        Ok(Hold {
+        Ok(CutOverLock {
             accounts,
             epoch,
             earlier: earlier.get(),
@@ -205,7 +205,7 @@ impl<'a> Hold<'a> {
         self.confirmed_at.get().elapsed() > CONFIRMED_FOR
     }
 
-    /// Whether [`Hold::decide_to_undo`] found that an abort had ended the cut-over.
+    /// Whether [`CutOverLock::decide_to_undo`] found that an abort had ended the cut-over.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost.get()
     }
@@ -217,7 +217,7 @@ impl<'a> Hold<'a> {
         if record.cut_overs.iter().any(|it| it.epoch == self.epoch) {
             self.confirmed_at.set(asked_at)
         } else {
-            return Err(Failure::lasting(TAKEN_OVER));
+            return Err(Failure::permanent(TAKEN_OVER));
         }
         Ok(())
     }
@@ -226,7 +226,7 @@ impl<'a> Hold<'a> {
     pub(super) async fn decide_to_open(&self) -> Result<()> {
         let decide = |record: &mut Record| {
             let own = self.own_in(record).filter(|it| it.phase != Phase::Undoing);
-            own.ok_or_else(|| Failure::lasting(TAKEN_OVER))?.phase = Phase::Opening;
+            own.ok_or_else(|| Failure::permanent(TAKEN_OVER))?.phase = Phase::Opening;
             Ok(())
         };
         change(&self.accounts[0], &[], decide).await
@@ -307,7 +307,7 @@ impl<'a> Hold<'a> {
 impl CutOver {
     fn check_taker(&self, epoch: u64, phase: Phase, decider: &Option<String>) -> Result<()> {
         let text = match &self.decider {
-            _ if self.epoch > epoch => return Err(Failure::lasting(TAKEN_OVER)),
+            _ if self.epoch > epoch => return Err(Failure::permanent(TAKEN_OVER)),
             _ if self.phase == Phase::Opening && phase == Phase::Undoing => format!(
                 "the cut-over has begun to open the new side. Finish it with --cut-over. To give \
                  up all that the new side has, delete its streams there, and {RECORD_NAME} too"
@@ -333,7 +333,8 @@ async fn read_with_sequence(new: &Side) -> Result<(Record, u64)> {
     let Some(message) = last_message(new, RECORD_NAME).await? else {
         return Ok(Default::default());
     };
-    let invalid = |_| Failure::lasting(format!("the new side's stream {RECORD_NAME} is no record"));
+    let invalid =
+        |_| Failure::permanent(format!("the new side's stream {RECORD_NAME} is no record"));
     let record = serde_json::from_slice(&message.data).map_err(invalid)?;
     Ok((record, message.seq))
 }
@@ -376,7 +377,7 @@ pub(super) async fn change_with<T>(
         None => {
             create(new, kinds).await?;
             let begun = unless_absent(Session::begin(new, RECORD_NAME).await, &STREAM_NOT_FOUND)?;
-            begun.ok_or_else(|| Failure::passing("another run has deleted the record"))?
+            begun.ok_or_else(|| Failure::transient("another run has deleted the record"))?
         }
     };
     let (mut record, previous) = read_with_sequence(new).await?;

@@ -47,7 +47,7 @@ pub(super) async fn announce(own: &Migration, streams: &[Movable]) -> Result<u64
         let counts = unless_absent(counts, &STREAM_NOT_FOUND).map_err(|it| it.at(name))?;
         let mut sum = 0;
         for (consumer, count) in counts.unwrap_or_default() {
-            tell_ahead(own, name, &consumer, count);
+            report_expected_repeats(own, name, &consumer, count);
             sum += count;
         }
         Ok(sum)
@@ -94,7 +94,7 @@ pub(super) async fn count_with_acks(
     copy: &mut StreamCopy,
     consumers: &[ConsumerInfo],
 ) -> Result<Vec<(String, u64)>> {
-    own.hear_acks().await;
+    own.flush_acks().await;
     (own.acks.borrow_mut()).prune(copy.name(), consumers, wall_nanos());
     let acks = own.acks.borrow().of(copy.name()).cloned();
     let moving = consumers.iter().filter(|it| it.moves()).cloned();
@@ -109,7 +109,7 @@ pub(super) async fn count_with_acks(
     Ok(names(open).zip(counts).chain(exact).collect())
 }
 
-pub(super) fn tell_ahead(own: &Migration, stream: &str, consumer: &str, count: u64) {
+pub(super) fn report_expected_repeats(own: &Migration, stream: &str, consumer: &str, count: u64) {
     let messages = counted(count, "finished message");
     let text = format!(
         "{stream}: after a cut-over now, up to {messages} would come again to the consumer {consumer}"

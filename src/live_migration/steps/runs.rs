@@ -22,7 +22,7 @@ use super::survey::unfinished_copies;
 use crate::arguments::Selection;
 use crate::copy::{StreamAcks, Verified};
 use crate::failure::{Failure, Result};
-use crate::tasks::{all, persist, persist_aloud, wall_nanos};
+use crate::tasks::{all, persist, retry_with_warning, wall_nanos};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
@@ -108,7 +108,7 @@ pub(super) async fn load(own: &Migration, streams: &[&str]) -> Result<()> {
     for stream in streams {
         own.acks.borrow_mut().track(stream);
     }
-    own.hear_acks().await;
+    own.flush_acks().await;
     if !await_saves(own).await? {
         return Ok(());
     }
@@ -150,7 +150,7 @@ pub(super) async fn claim(own: &Migration, kinds: &Kinds, streams: &[&str]) -> R
     };
     let add = |record: &mut Record| {
         if is_cutting_over(record) {
-            return Err(Failure::lasting(
+            return Err(Failure::permanent(
                 "another run is in the midst of its cut-over",
             ));
         }
@@ -160,7 +160,7 @@ pub(super) async fn claim(own: &Migration, kinds: &Kinds, streams: &[&str]) -> R
         record.runs.push(run.clone());
         Ok(())
     };
-    persist_aloud(&own.report, "waiting", async || {
+    retry_with_warning(&own.report, "waiting", async || {
         record::change(own, kinds, add).await
     })
     .await?;
@@ -256,7 +256,7 @@ async fn save(own: &Migration, has_ended: bool) -> Result<()> {
     match &result {
         Ok(()) => own.run.saved.borrow_mut().extend(changed),
         // Other runs must still see that this one is active.
-        Err(failure) if failure.is_lack_of_room() => write(&BTreeMap::new()).await?,
+        Err(failure) if failure.is_out_of_space() => write(&BTreeMap::new()).await?,
         Err(_) => {}
     }
     result
@@ -283,9 +283,9 @@ fn changed_progress(own: &Migration) -> BTreeMap<String, String> {
 /// Marks this run as cutting over, unless a later one has claimed any of its streams.
 pub(super) fn begin_cut_over(own: &Migration, record: &mut Record) -> Result<()> {
     let index = own.run.index_in(record);
-    let index = index.ok_or_else(|| Failure::lasting(TAKEN_OVER))?;
+    let index = index.ok_or_else(|| Failure::permanent(TAKEN_OVER))?;
     if (record.runs[index + 1..].iter()).any(|it| it.selection.overlaps(&own.selection)) {
-        return Err(Failure::lasting(TAKEN_OVER));
+        return Err(Failure::permanent(TAKEN_OVER));
     }
     record.runs[index].is_cutting_over = true;
     Ok(())

@@ -5,7 +5,7 @@ use super::record;
 use crate::client::{ConsumerInfo, Side, StreamInfo, is_at_least};
 use crate::copy::{PROBE_NAME, configs};
 use crate::failure::{Failure, Result, unless_absent};
-use crate::tasks::{all, persist, persist_aloud};
+use crate::tasks::{all, persist, retry_with_warning};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(super) struct Movable {
     pub(super) copy: Option<StreamInfo>,
 }
 
-pub(super) enum Standing {
+pub(super) enum StreamStatus {
     Movable(Box<Movable>),
     Moved(Box<StreamInfo>),
     Blocked(String),
@@ -84,19 +84,19 @@ impl Survey {
         survey.of_mqtt = of_mqtt;
         let each = names.iter().map(|name| {
             let was_deleted = was_deleted(name);
-            persist(async move || standing_of(own, name, was_deleted).await)
+            persist(async move || stream_status(own, name, was_deleted).await)
         });
         for ((standing, is_stale), name) in all(each).await?.into_iter().zip(names) {
             survey.stale.extend(is_stale.then(|| name.clone()));
             match standing {
-                Standing::Movable(movable) => survey.movable.push(*movable),
-                Standing::Moved(original) => survey.moved.push(*original),
-                Standing::Blocked(why) => survey.blocked.push((name, why)),
-                Standing::Orphan => survey.orphans.push(name),
-                Standing::Absent if own.selection.streams.contains(&name) => {
+                StreamStatus::Movable(movable) => survey.movable.push(*movable),
+                StreamStatus::Moved(original) => survey.moved.push(*original),
+                StreamStatus::Blocked(why) => survey.blocked.push((name, why)),
+                StreamStatus::Orphan => survey.orphans.push(name),
+                StreamStatus::Absent if own.selection.streams.contains(&name) => {
                     (survey.blocked).push((name, "the old side has no such stream".to_owned()));
                 }
-                Standing::Absent => {}
+                StreamStatus::Absent => {}
             }
         }
         let originals = survey.movable.iter().map(|it| &it.original);
@@ -140,7 +140,7 @@ impl Survey {
         }
         for name in &self.of_mqtt {
             let text = "stays behind. MQTT sessions and retained messages move only with a stop";
-            own.report.tell_of("note", name, text);
+            own.report.emit_for_stream("note", name, text);
         }
         for (name, why) in &self.blocked {
             let text = if own.selection.streams.is_empty() {
@@ -148,14 +148,14 @@ impl Survey {
             } else {
                 format!("cannot move: {why}")
             };
-            own.report.tell_of("blocked", name, text);
+            own.report.emit_for_stream("blocked", name, text);
         }
         for name in &self.orphans {
             let text = format!(
                 "the old side has lost or deleted it, and only its unfinished copy is left. Delete \
                  that with --abort --stream {name}, or keep it with --skip {name}"
             );
-            own.report.tell_of("blocked", name, text);
+            own.report.emit_for_stream("blocked", name, text);
         }
         self.blocked.is_empty() && self.orphans.is_empty()
     }
@@ -163,7 +163,7 @@ impl Survey {
 
 /// The streams on the new side that any migration is filling.
 pub(super) async fn unfinished_copies(own: &Migration) -> Result<Vec<String>> {
-    let mut streams = persist_aloud(&own.report, "waiting", async || {
+    let mut streams = retry_with_warning(&own.report, "waiting", async || {
         own.sides.new.streams().await
     })
     .await?;
@@ -176,7 +176,7 @@ pub(super) async fn unfinished_copies(own: &Migration) -> Result<Vec<String>> {
 /// Reports excessive clock skew, and returns whether a cut-over is allowed. Each pair has a
 /// response from the new side and a later one from the old side, so latency cannot be mistaken for
 /// a fast clock.
-pub(super) fn tell_of_clocks<'a>(
+pub(super) fn report_clock_skew<'a>(
     own: &Migration,
     answers: impl Iterator<Item = (&'a StreamInfo, &'a StreamInfo)>,
 ) -> bool {
@@ -198,12 +198,12 @@ pub(super) fn tell_of_clocks<'a>(
 pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
     let release = &new.server.trunkline;
     if !new.server.is_trunkline() {
-        return Err(Failure::lasting(
+        return Err(Failure::permanent(
             "--to must name Trunkline, and names another server",
         ));
     } else if !release.is_empty() && !is_at_least(release, [0, 6]) {
         let text = "the new side needs Trunkline 0.6 or later. For 0.5, use the command of 0.5";
-        return Err(Failure::lasting(text));
+        return Err(Failure::permanent(text));
     }
     for side in [old, new] {
         // Without JetStream there are no responders, and retrying would not help.
@@ -230,11 +230,11 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
 /// Classifies a stream. Also returns whether the new side has a *stale* copy, whose original a
 /// client deleted. `was_deleted` says whether a missing original counts as deleted rather than
 /// lost. A run that has claimed the stream deletes a stale copy.
-pub(super) async fn standing_of(
+pub(super) async fn stream_status(
     own: &Migration,
     name: &str,
     was_deleted: bool,
-) -> Result<(Standing, bool)> {
+) -> Result<(StreamStatus, bool)> {
     let mut is_stale = false;
     let standing = async {
         let mut copy = own.sides.new.stream(name).await?;
@@ -247,12 +247,12 @@ pub(super) async fn standing_of(
         if is_stale && own.run.has_claimed() {
             own.sides.delete_copy(name).await?;
             let text = "the old side has deleted it, so its copy is deleted";
-            own.report.tell_of("note", name, text);
+            own.report.emit_for_stream("note", name, text);
         }
         let Some(original) = original else {
             return Ok(match copy {
-                Some(copy) if copy.config.known.is_filling() => Standing::Orphan,
-                _ => Standing::Absent,
+                Some(copy) if copy.config.known.is_filling() => StreamStatus::Orphan,
+                _ => StreamStatus::Absent,
             });
         };
         if let Some(copy) = &copy {
@@ -260,25 +260,29 @@ pub(super) async fn standing_of(
             match copy.config.known.is_filling() {
                 // A cluster recreates a memory stream, empty, after all its servers have restarted.
                 true if is_own && original.state.last_seq == 0 && copy.state.messages > 0 => {
-                    return Ok(Standing::Orphan);
+                    return Ok(StreamStatus::Orphan);
                 }
                 true if is_own => {}
                 true => {
                     let text = "the new side has an unfinished copy of another stream of this name, \
                                 which you can delete there";
-                    return Ok(Standing::Blocked(text.to_owned()));
+                    return Ok(StreamStatus::Blocked(text.to_owned()));
                 }
                 false if is_own && !configs::takes_publishes(&original) => {
-                    return Ok(Standing::Moved(Box::new(original)));
+                    return Ok(StreamStatus::Moved(Box::new(original)));
                 }
                 false if is_own => {
-                    return Ok(Standing::Blocked(format!(
+                    return Ok(StreamStatus::Blocked(format!(
                         "it has moved before, and takes publishes on the old side again. The new side \
                          lacks those that came since; the old stream ends at sequence {}",
                         original.state.last_seq
                     )));
                 }
-                false => return Ok(Standing::Blocked("it exists on the new side".to_owned())),
+                false => {
+                    return Ok(StreamStatus::Blocked(
+                        "it exists on the new side".to_owned(),
+                    ));
+                }
             }
         }
         let consumers = match original.state.consumer_count {
@@ -288,8 +292,8 @@ pub(super) async fn standing_of(
                 .unwrap_or_default(),
         };
         Ok(match obstacle(own, &original, &consumers) {
-            Some(why) => Standing::Blocked(why),
-            None => Standing::Movable(Box::new(Movable {
+            Some(why) => StreamStatus::Blocked(why),
+            None => StreamStatus::Movable(Box::new(Movable {
                 original,
                 consumers,
                 copy,

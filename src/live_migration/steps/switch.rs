@@ -18,7 +18,7 @@ pub(super) fn check(command: &str) -> Result<()> {
     shell.args(["-c", test, "sh", if is_plain { program } else { "sh" }]);
     match shell.stdout(Stdio::null()).status() {
         Ok(status) if status.success() => command.split_whitespace().try_for_each(check_script),
-        Ok(_) => Err(Failure::lasting(format!(
+        Ok(_) => Err(Failure::permanent(format!(
             "--switch: {program:?} is missing, or not executable"
         ))),
         Err(error) => Err(Failure::from(error).at("--switch needs sh")),
@@ -57,7 +57,7 @@ fn check_script(word: &str) -> Result<()> {
         }
         _ => return Ok(()),
     };
-    Err(Failure::lasting(format!("--switch: {word:?} {why}")))
+    Err(Failure::permanent(format!("--switch: {word:?} {why}")))
 }
 
 /// Spawns the command. Its output goes to standard error, which scripts do not parse.
@@ -81,7 +81,7 @@ pub(super) fn result(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
     *switch = Ok(None);
     Some(match status {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(Failure::lasting(format!(
+        Ok(status) => Err(Failure::permanent(format!(
             "The switch has failed with {status}"
         ))),
         Err(error) => Err(error.into()),

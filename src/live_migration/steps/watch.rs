@@ -13,7 +13,7 @@ use crate::client::{StoredMessage, StreamInfo};
 use crate::copy::{MovedConsumer, StreamAcks, configs};
 use crate::failure::{Result, unless_absent};
 use crate::report::{Report, counted};
-use crate::tasks::{WIDTH, all, first, side_by_side, wall_nanos};
+use crate::tasks::{WIDTH, all, first, run_concurrently, wall_nanos};
 use serde_json::json;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +49,7 @@ pub(super) struct Watched {
     /// The stream accepts publishes, and the watch has reported why it stays unfenced.
     is_given_up: bool,
     /// `None` unless the stream is a queue in which each finished message has its own ack.
-    queue: Option<QueueAccount>,
+    queue: Option<QueueCounts>,
     /// Messages and changes that reached only the original. Discarded if a client deletes an
     /// unmigrated stream.
     left_behind: LeftBehind,
@@ -58,7 +58,7 @@ pub(super) struct Watched {
 }
 
 /// Distinguishes messages that workers acked on the old side from those that were purged.
-struct QueueAccount {
+struct QueueCounts {
     /// The queue's message count at the cut-over, minus the removals already reported.
     messages: u64,
     /// Number of acks seen by the cut-over.
@@ -83,11 +83,12 @@ struct LeftBehind {
 /// The migrated consumers, by account and stream.
 type Consumers<'a> = Vec<(&'a Migration, BTreeMap<String, Vec<MovedConsumer>>)>;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CONSUMERS_EVERY: Duration = Duration::from_secs(5);
 const ACKS_EVERY: Duration = Duration::from_millis(50);
 /// Headers that mark a server-generated message. The new side generates its own.
-const OF_SERVERS: [&str; 3] = ["Nats-Scheduler", "Nats-Marker-Reason", "Nats-Stream-Source"];
+const SERVER_GENERATED_HEADERS: [&str; 3] =
+    ["Nats-Scheduler", "Nats-Marker-Reason", "Nats-Stream-Source"];
 
 impl<'a> Watch<'a> {
     pub(super) fn new(
@@ -127,7 +128,7 @@ impl<'a> Watch<'a> {
             sum.changes.set(sum.changes.get() + own.changes.get());
         } else {
             let text = "was deleted on the old side again, so nothing of it is left behind";
-            self.own.report.tell_of("note", name, text);
+            self.own.report.emit_for_stream("note", name, text);
         }
         Some(stream)
     }
@@ -163,7 +164,7 @@ impl<'a> Watch<'a> {
                 && self.remove(&name).is_some_and(|it| it.has_moved)
                 && is_in_file
             {
-                own.report.tell_of(
+                own.report.emit_for_stream(
                     "note",
                     &name,
                     "was deleted on the old side, and stays on the new one",
@@ -191,7 +192,7 @@ impl<'a> Watch<'a> {
 impl LeftBehind {
     fn note_change(&self, own: &Migration, stream: &str, text: &str) {
         self.changes.set(self.changes.get() + 1);
-        own.report.tell_of("changed", stream, text);
+        own.report.emit_for_stream("changed", stream, text);
     }
 }
 
@@ -236,11 +237,11 @@ pub(super) async fn run(
             if is_last {
                 return Ok(());
             }
-            sleep(LOOK_EVERY.min(until - Instant::now()).max(ACKS_EVERY)).await;
+            sleep(POLL_INTERVAL.min(until - Instant::now()).max(ACKS_EVERY)).await;
         }
     };
     let watched = interruption
-        .unless(first(watch, pass_acks_on(&mut consumers)))
+        .unless(first(watch, forward_acks(&mut consumers)))
         .await;
     if let Some(Err(failure)) = &watched {
         let text = format!(
@@ -252,9 +253,9 @@ pub(super) async fn run(
         .iter()
         .filter(|it| !old_side::can_pause(&it.0.sides.old));
     let unpaused = unpaused.filter(|_| watched.is_some() && is_seen.get());
-    side_by_side(
+    run_concurrently(
         WIDTH,
-        unpaused.map(|(own, streams)| tell_of_late_work(own, streams)),
+        unpaused.map(|(own, streams)| report_late_deliveries(own, streams)),
     )
     .await;
     let messages: u64 = watches.iter().map(|it| it.left_behind().0).sum();
@@ -284,7 +285,7 @@ impl Watched {
         let is_countable = stream.copy.original.config.known.retention != Retention::Limits
             && stream.moved.iter().all(|it| it.acks_each_message)
             && state.consumer_count == stream.moved.len();
-        let queue = is_countable.then_some(QueueAccount {
+        let queue = is_countable.then_some(QueueCounts {
             messages: state.messages,
             finished: stream.finished,
             consumers: state.consumer_count,
@@ -350,7 +351,7 @@ impl Watched {
             self.queue
                 .take_if(|it| may_expire || it.consumers != state.consumer_count);
             removed = match &mut self.queue {
-                Some(queue) if removed > 0 && own.hear_acks().await => {
+                Some(queue) if removed > 0 && own.flush_acks().await => {
                     let finished = own.acks.borrow().of(name).map_or(0, StreamAcks::finished);
                     let finished = finished.saturating_sub(queue.finished);
                     let purged = queue.messages.saturating_sub(state.messages + finished);
@@ -386,7 +387,7 @@ impl Watched {
                     "a client has created the consumer {} only on the old side",
                     new.name
                 );
-                own.report.tell_of("changed", name, text);
+                own.report.emit_for_stream("changed", name, text);
                 self.late_consumers.insert(new.name.clone());
             }
         }
@@ -430,7 +431,7 @@ impl Watched {
             }
         }
         if is_open && self.known_consumers.is_some() {
-            own.report.tell_of(
+            own.report.emit_for_stream(
                 "note",
                 name,
                 "was declared again on the old side, and is fenced again",
@@ -467,13 +468,13 @@ async fn is_given_up(own: &Migration, name: &str) -> bool {
 }
 
 fn is_of_client(message: &StoredMessage) -> bool {
-    !OF_SERVERS
+    !SERVER_GENERATED_HEADERS
         .iter()
         .any(|name| headers::has(&message.hdrs, name))
 }
 
 /// Periodically forwards acks from the old side to the new side. Never returns.
-async fn pass_acks_on<T>(accounts: &mut Consumers<'_>) -> T {
+async fn forward_acks<T>(accounts: &mut Consumers<'_>) -> T {
     loop {
         for (own, streams) in &mut *accounts {
             pass_on(own, streams).await;
@@ -511,7 +512,7 @@ async fn pass_on(own: &Migration, streams: &mut BTreeMap<String, Vec<MovedConsum
 }
 
 /// Reports deliveries made on the old side after the cut-over, by consumers that cannot be paused.
-async fn tell_of_late_work(own: &Migration, streams: &BTreeMap<String, Vec<MovedConsumer>>) {
+async fn report_late_deliveries(own: &Migration, streams: &BTreeMap<String, Vec<MovedConsumer>>) {
     let each = streams.iter().filter(|(_, moved)| !moved.is_empty());
     let each = each.map(async |(stream, moved)| {
         for now in own.sides.old.consumers(stream).await? {
@@ -520,7 +521,7 @@ async fn tell_of_late_work(own: &Migration, streams: &BTreeMap<String, Vec<Moved
                 now.delivered.stream_seq.saturating_sub(it.delivered)
             });
             if further > 0 {
-                tell_of_repeats(own, stream, &now.name, further);
+                report_repeats(own, stream, &now.name, further);
             }
         }
         Ok(())
@@ -531,7 +532,7 @@ async fn tell_of_late_work(own: &Migration, streams: &BTreeMap<String, Vec<Moved
     }
 }
 
-pub(super) fn tell_of_repeats(own: &Migration, stream: &str, consumer: &str, count: u64) {
+pub(super) fn report_repeats(own: &Migration, stream: &str, consumer: &str, count: u64) {
     let messages = counted(count, "message");
     let text = format!("{stream}: up to {messages} may come twice to the consumer {consumer}");
     let fields = json!({ "stream": stream, "consumer": consumer, "messages": count });

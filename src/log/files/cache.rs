@@ -20,7 +20,7 @@
 
 use super::Files;
 use super::indexing::Pinned;
-use super::orders::{Orders, Purpose};
+use super::orders::{FileOpQueue, Purpose};
 use super::read_ahead::Replays;
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
@@ -62,8 +62,8 @@ const WRITTEN_WITHOUT_READERS: u64 = 4 << 20;
 const PIECE_EXTRA_BYTES: u64 = 128;
 
 /// Maximum number of chunks that one slice of a sweep visits, and evicts.
-const VISITS_A_SLICE: usize = 1024;
-const FREES_A_SLICE: usize = 64;
+const VISITS_PER_SLICE: usize = 1024;
+const EVICTIONS_PER_SLICE: usize = 64;
 
 impl Default for Cache {
     fn default() -> Cache {
@@ -134,13 +134,13 @@ impl Cache {
 
     /// Records a completed read. Its client will look the message up again, which must not count as
     /// a hit.
-    pub(super) fn note_miss(&mut self) {
+    pub(super) fn record_miss(&mut self) {
         *self.misses.get_mut() += 1;
     }
 
     /// Records a lookup that found its message in memory.
     #[inline]
-    pub(crate) fn note_found(&self) {
+    pub(crate) fn record_hit(&self) {
         self.unread_bytes.set(0);
         self.was_read.set(true);
         match self.misses.get() {
@@ -155,7 +155,8 @@ impl Cache {
             self.pieces = VecDeque::new();
             self.written = VecDeque::new();
             self.written_bytes = 0;
-            self.replays.take_if(|replays| !replays.has_reads_out());
+            self.replays
+                .take_if(|replays| !replays.has_reads_in_flight());
         }
     }
 
@@ -168,7 +169,7 @@ impl Cache {
         let (number, range) = piece;
         let newest = self.pieces.iter().enumerate().rev();
         let found = newest
-            .take(VISITS_A_SLICE)
+            .take(VISITS_PER_SLICE)
             .find(|(_, other)| *other == piece);
         if let (Some((place, _)), Some(index)) = (found, segments.with_file(*number))
             && (segments[index].content).free(range.start, Shortage::Bytes(1))
@@ -192,8 +193,8 @@ impl Cache {
         }
         let goal = self.bytes.checked_sub(wanted);
         let mut freed = 0;
-        for _ in 0..self.unvisited.min(VISITS_A_SLICE) {
-            if freed == FREES_A_SLICE || goal.is_some_and(|goal| self.bytes <= goal) {
+        for _ in 0..self.unvisited.min(VISITS_PER_SLICE) {
+            if freed == EVICTIONS_PER_SLICE || goal.is_some_and(|goal| self.bytes <= goal) {
                 break;
             }
             let Some((file, range)) = self.pieces.pop_front() else {
@@ -212,7 +213,7 @@ impl Cache {
     }
 
     /// The memory used by cached chunks and in-flight reads.
-    pub(super) fn bytes_with_reads(&self, orders: &Orders) -> u64 {
+    pub(super) fn bytes_with_reads(&self, orders: &FileOpQueue) -> u64 {
         let reads = orders.purposes().map(|purpose| match purpose {
             Purpose::Read(_, range) => bytes_of(range),
             _ => 0,
@@ -334,7 +335,12 @@ impl LogCache<'_> {
         let number = segment.number();
         let offset = segment.entry(sequence).map(|it| it.offset);
         let durable = segment.file.as_ref().map_or(0, |file| file.durable);
-        let newest = cache.pieces.iter().enumerate().rev().take(FREES_A_SLICE);
+        let newest = cache
+            .pieces
+            .iter()
+            .enumerate()
+            .rev()
+            .take(EVICTIONS_PER_SLICE);
         let mut own = newest.filter(|(_, (file, range))| *file == number && range.end <= durable);
         let found = own.find(|(_, (_, range))| offset.is_some_and(|at| range.contains(&at)));
         if let Some((place, range)) = found.map(|(place, (_, range))| (place, range.clone()))
@@ -416,8 +422,8 @@ mod tests {
     fn a_slice_is_limited() {
         let mut cache = with_pieces(2000);
         assert!(!cache.visit(u64::MAX, |_, _| false));
-        assert_eq!(cache.unvisited, 2000 - VISITS_A_SLICE);
+        assert_eq!(cache.unvisited, 2000 - VISITS_PER_SLICE);
         assert!(!cache.visit(u64::MAX, |_, _| true));
-        assert_eq!(cache.pieces.len(), 2000 - FREES_A_SLICE);
+        assert_eq!(cache.pieces.len(), 2000 - EVICTIONS_PER_SLICE);
     }
 }

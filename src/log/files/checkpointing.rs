@@ -13,7 +13,7 @@
 //! Invariant: a checkpoint is never ahead of the segments.
 
 use super::Files;
-use super::draft::Draft;
+use super::draft::CheckpointDraft;
 use super::orders::Purpose;
 use super::views::Views;
 use crate::Sequence;
@@ -32,7 +32,7 @@ use trunkline_base::budget::price;
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
     pub(crate) values: StateValues,
-    draft: Option<Box<Draft>>,
+    draft: Option<Box<CheckpointDraft>>,
     /// Whether the draft's file may exist.
     pub(crate) has_draft_file: bool,
     /// Whether a checkpoint is due, but waiting for a segment's compaction.
@@ -50,7 +50,7 @@ pub(crate) struct Checkpoints {
     /// segments but could later appear to.
     pub(crate) is_outdated: bool,
     is_void: bool,
-    out: Option<Out>,
+    out: Option<CheckpointOp>,
     /// Number of consecutive failed writes.
     failures: u32,
     /// Whether the open segment is being truncated to its length, during which no batch may start.
@@ -69,16 +69,16 @@ pub struct Memo {
 
 /// The owner's cursor while it writes a memo. The log only stores `section` and `from`.
 #[derive(Clone, Copy, Debug)]
-pub struct MemoPlace {
+pub struct MemoCursor {
     /// The memo covers the messages before this sequence.
     pub next: Sequence,
     pub section: u8,
     pub from: Sequence,
 }
 
-impl MemoPlace {
-    pub fn before(next: Sequence) -> MemoPlace {
-        MemoPlace {
+impl MemoCursor {
+    pub fn before(next: Sequence) -> MemoCursor {
+        MemoCursor {
             next,
             section: 0,
             from: 0,
@@ -87,7 +87,7 @@ impl MemoPlace {
 }
 
 /// Appends the next part of a memo, and advances the cursor. Appending nothing ends the memo.
-pub type MemoSource<'a> = dyn FnMut(&mut MemoPlace, &mut Vec<u8>) + 'a;
+pub type MemoSource<'a> = dyn FnMut(&mut MemoCursor, &mut Vec<u8>) + 'a;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -99,7 +99,7 @@ enum Kind {
 
 /// The checkpoint operation in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Out {
+enum CheckpointOp {
     Slice,
     LastSlice,
     Removal,
@@ -147,16 +147,16 @@ impl Checkpoints {
             (Purpose::Checkpoint, _) => {
                 self.is_cutting = false;
                 match (self.out.take().expect("its orders were out"), error) {
-                    (Out::LastSlice, None) => {
+                    (CheckpointOp::LastSlice, None) => {
                         self.has_draft_file &= !self.is_large;
                         self.failures = 0;
                     }
-                    (Out::Slice | Out::LastSlice, Some(_)) => {
+                    (CheckpointOp::Slice | CheckpointOp::LastSlice, Some(_)) => {
                         self.draft = None;
                         self.failures += 1;
                         self.is_outdated |= self.failures < ATTEMPTS;
                     }
-                    (Out::Slice, None) | (Out::Removal, _) => {}
+                    (CheckpointOp::Slice, None) | (CheckpointOp::Removal, _) => {}
                 }
             }
             _ => {}
@@ -295,7 +295,7 @@ impl Checkpointer<'_> {
             self.messages
                 .meter
                 .count(draft.file.waiting_bytes() / price::COPIED);
-            self.order_slice(&mut draft, is_finished);
+            self.submit_slice(&mut draft, is_finished);
         }
         if let Some(files) = self.files.as_mut().filter(|_| !is_finished) {
             // If more parts remain but no write was submitted, the draft has grown too large.
@@ -305,7 +305,7 @@ impl Checkpointer<'_> {
     }
 
     /// Starts a draft. Returns `None` if no checkpoint is due, or one cannot start yet.
-    fn begin_draft(&mut self) -> Option<Box<Draft>> {
+    fn begin_draft(&mut self) -> Option<Box<CheckpointDraft>> {
         let open = self.messages.segments.back()?;
         let is_written = open.file.as_ref()?.durable > 0 && !open.must_stay_open();
         let can_write = is_written && self.files.as_ref()?.writer.fault().is_none();
@@ -341,7 +341,8 @@ impl Checkpointer<'_> {
             files.checkpoints.values.all(),
         );
         head.is_large = kind == Kind::Whole || bytes.max(self.messages.bytes()) > SMALL_LOG_BYTES;
-        let mut draft = Draft::of_head(self.changes, &head, files.orders.directory.number);
+        let mut draft =
+            CheckpointDraft::of_head(self.changes, &head, files.orders.directory.number);
         if kind == Kind::Whole {
             draft = draft.with_body(self.source());
         }
@@ -361,7 +362,7 @@ impl Checkpointer<'_> {
     }
 
     /// Submits a write of the draft's pending bytes, unless it has grown too large.
-    fn order_slice(&mut self, draft: &mut Draft, is_last: bool) {
+    fn submit_slice(&mut self, draft: &mut CheckpointDraft, is_last: bool) {
         let Some(files) = &mut self.files else {
             return;
         };
@@ -401,7 +402,11 @@ impl Checkpointer<'_> {
             works.push((FileNumber::CHECKPOINT, Work::Replace { by: file }));
         }
         own.has_draft_file |= own.is_large;
-        own.out = Some(if is_last { Out::LastSlice } else { Out::Slice });
+        own.out = Some(if is_last {
+            CheckpointOp::LastSlice
+        } else {
+            CheckpointOp::Slice
+        });
         files.orders.add(Purpose::Checkpoint, works);
     }
 
@@ -411,7 +416,7 @@ impl Checkpointer<'_> {
             && files.checkpoints.out.is_none()
             && std::mem::take(&mut files.checkpoints.has_draft_file)
         {
-            files.checkpoints.out = Some(Out::Removal);
+            files.checkpoints.out = Some(CheckpointOp::Removal);
             let works = vec![(FileNumber::CHECKPOINT_DRAFT, Work::Remove)];
             files.orders.add(Purpose::Checkpoint, works);
         }

@@ -38,9 +38,9 @@
 
 use super::leftovers::Leftovers;
 use super::names::FileNames;
-use super::orders::{Orders, Purpose};
+use super::orders::{FileOpQueue, Purpose};
 use super::states::StateLocations;
-use super::views::Viewed;
+use super::views::FilesInViews;
 use crate::Sequence;
 use crate::format::file_op::{FileNumber, Work};
 use crate::format::head::{HEAD_BYTES, Head};
@@ -69,7 +69,7 @@ pub(crate) struct Compactor {
     /// The free disk space, if it is scarce.
     scarce_room: Option<u64>,
     /// The space that new messages must leave free, so that compactions can reclaim more.
-    room_wanted: u64,
+    space_wanted: u64,
 }
 
 /// A compaction in progress.
@@ -164,7 +164,7 @@ impl Segment {
 impl Compactor {
     /// Queues a segment for compaction if it has become sparse.
     #[inline]
-    pub(crate) fn look_at(&mut self, segment: &Segment, bytes_max: usize) {
+    pub(crate) fn review_segment(&mut self, segment: &Segment, bytes_max: usize) {
         if segment.is_sparse(bytes_max, 1) {
             self.sparse.insert(segment.number());
         }
@@ -203,8 +203,8 @@ impl Compactor {
 
     /// The disk space that new messages must leave free, so that compactions can reclaim more.
     #[inline]
-    pub(super) fn room_wanted(&self) -> u64 {
-        self.scarce_room.map_or(0, |_| self.room_wanted)
+    pub(super) fn space_wanted(&self) -> u64 {
+        self.scarce_room.map_or(0, |_| self.space_wanted)
     }
 
     /// Advances the current compaction. Returns `true` if there is none, and one may be worth
@@ -212,9 +212,9 @@ impl Compactor {
     pub(crate) fn advance(
         &mut self,
         durable: u64,
-        viewed: &Viewed,
+        viewed: &FilesInViews,
         leftovers: &mut Leftovers,
-        orders: &mut Orders,
+        orders: &mut FileOpQueue,
     ) -> bool {
         if self.sparse.is_empty() && self.present.is_none() && self.scarce_room.is_none() {
             return false;
@@ -267,7 +267,7 @@ impl Compactor {
         is_checkpoint_pending: bool,
         is_settled: impl Fn(&Segment) -> bool,
     ) -> Option<usize> {
-        self.room_wanted = 0;
+        self.space_wanted = 0;
         if self.is_resting() || is_checkpoint_pending || self.packed.is_some() {
             return None;
         }
@@ -339,10 +339,10 @@ impl Compactor {
         index: usize,
         bytes_max: usize,
         names: &mut FileNames,
-        orders: &mut Orders,
+        orders: &mut FileOpQueue,
     ) {
         let segments = &messages.segments;
-        self.room_wanted = segments[index].content.end().into();
+        self.space_wanted = segments[index].content.end().into();
         let Some(file) = &segments[index].file else {
             return;
         };

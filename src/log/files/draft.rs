@@ -16,7 +16,7 @@
 //! Invariant: no segment is compacted or becomes cold during a draft. A failed batch aborts the
 //! draft.
 
-use super::checkpointing::{CheckpointSource, MemoPlace, MemoSource};
+use super::checkpointing::{CheckpointSource, MemoCursor, MemoSource};
 use crate::format::body::{BodyWriter, add_field};
 use crate::format::checkpoint::Checkpoint;
 use crate::format::file_op::FileNumber;
@@ -26,7 +26,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 #[derive(Debug)]
-pub(crate) struct Draft {
+pub(crate) struct CheckpointDraft {
     pub(crate) file: BodyWriter,
     pub(super) has_body: bool,
     /// The numbers of the cold subjects that remain to be written.
@@ -37,16 +37,16 @@ pub(crate) struct Draft {
     /// The parts captured at the start, which follow the closed segments.
     noted: VecDeque<Vec<u8>>,
     /// `None` when the memo is complete.
-    memo: Option<MemoPlace>,
+    memo: Option<MemoCursor>,
     /// The number of changes that must be durable for the checkpoint to be valid.
     changes: u64,
 }
 
-const NAMES_A_PART: u32 = 4096;
+const NAMES_PER_PART: u32 = 4096;
 
-impl Draft {
-    pub(super) fn of_head(changes: u64, head: &Checkpoint, stream: u64) -> Draft {
-        Draft {
+impl CheckpointDraft {
+    pub(super) fn of_head(changes: u64, head: &Checkpoint, stream: u64) -> CheckpointDraft {
+        CheckpointDraft {
             file: BodyWriter::after(head.to_bytes(stream)),
             has_body: false,
             cold: 0..0,
@@ -58,7 +58,7 @@ impl Draft {
         }
     }
 
-    pub(super) fn with_body(mut self, log: CheckpointSource<'_>) -> Draft {
+    pub(super) fn with_body(mut self, log: CheckpointSource<'_>) -> CheckpointDraft {
         let files = log.files;
         let note = |segment: &Segment| (segment.number(), segment.content.end(), field_of(segment));
         self.closed = log.messages.segments.iter().map(note).collect();
@@ -80,7 +80,7 @@ impl Draft {
             manifest.extend(written.to_bytes());
         }
         self.noted = [open, places, manifest].into();
-        self.memo = Some(MemoPlace::before(log.messages.next));
+        self.memo = Some(MemoCursor::before(log.messages.next));
         self.has_body = true;
         self
     }
@@ -92,7 +92,7 @@ impl Draft {
         memo: &mut MemoSource<'_>,
     ) -> bool {
         if !self.cold.is_empty() {
-            let numbers = self.cold.start..self.cold.end.min(self.cold.start + NAMES_A_PART);
+            let numbers = self.cold.start..self.cold.end.min(self.cold.start + NAMES_PER_PART);
             self.cold.start = numbers.end;
             self.file.add(|out| {
                 add_field(out, |_| {});

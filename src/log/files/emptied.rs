@@ -2,7 +2,7 @@
 //! an older file, nor a state. *Control path.*
 
 use super::Files;
-use super::orders::{Orders, Purpose};
+use super::orders::{FileOpQueue, Purpose};
 use crate::Sequence;
 use crate::format::file_op::{FileNumber, Work};
 use crate::messages::Messages;
@@ -64,7 +64,7 @@ impl Emptied {
     pub(crate) fn candidates(
         &mut self,
         segments: &Segments,
-        orders: &mut Orders,
+        orders: &mut FileOpQueue,
     ) -> Option<Vec<(FileNumber, Option<u64>)>> {
         if !self.failed.is_empty() {
             let again = std::mem::take(&mut self.failed);
@@ -93,7 +93,7 @@ impl Emptied {
         self.due.remove(&file);
     }
 
-    pub(crate) fn remove(&mut self, numbers: Vec<FileNumber>, orders: &mut Orders) {
+    pub(crate) fn remove(&mut self, numbers: Vec<FileNumber>, orders: &mut FileOpQueue) {
         let Some(any) = numbers.first().copied() else {
             return;
         };

@@ -9,7 +9,7 @@
 //!
 //! If the end of a log may have been lost, startup writes a mark that lies beyond it.
 
-use super::orders::{Orders, Purpose};
+use super::orders::{FileOpQueue, Purpose};
 use super::writer::CommitWriter;
 use crate::format::file_op::{FileNumber, Work};
 use crate::format::head::Head;
@@ -80,7 +80,7 @@ impl EndMark {
         &mut self,
         segments: &Segments,
         writer: &CommitWriter,
-        orders: &mut Orders,
+        orders: &mut FileOpQueue,
     ) {
         if !self.is_wanted {
             return;
@@ -90,7 +90,7 @@ impl EndMark {
             return;
         }
         // The mark would wrongly claim that nothing beyond it was acknowledged.
-        if writer.has_unflushed_answers() {
+        if writer.has_unsynced_acks() {
             return;
         }
         let Some(mark) = mark_of(orders.directory.number, segments, writer.durable_end()) else {

@@ -13,7 +13,7 @@
 //!   is done. The next start thus completes any erasure that a crash interrupted.
 
 use super::holes::{Patch, ShortSegment};
-use super::orders::{Orders, Purpose};
+use super::orders::{FileOpQueue, Purpose};
 use crate::Sequence;
 use crate::format::file_op::{FileNumber, Work};
 use crate::format::ranges::Ranges;
@@ -75,7 +75,7 @@ impl Eraser {
 
     /// Extends each of `segments` to its former length by writing its last byte. This counts as a
     /// patch.
-    pub(crate) fn pad(&self, segments: &[ShortSegment], orders: &mut Orders) {
+    pub(crate) fn pad(&self, segments: &[ShortSegment], orders: &mut FileOpQueue) {
         for segment in segments {
             let offset = segment.length - 1;
             // Not zero, because opening a log removes a file that holds only zeros.
@@ -107,7 +107,7 @@ impl Eraser {
     }
 
     /// Whether any patch is pending or in flight.
-    pub(crate) fn has_patches(&self, orders: &Orders) -> bool {
+    pub(crate) fn has_patches(&self, orders: &FileOpQueue) -> bool {
         let mut all = self.waiting.iter().chain(orders.erasures());
         all.any(|erasure| erasure.patch.is_some())
     }
@@ -118,20 +118,20 @@ impl Eraser {
     }
 
     /// Whether a message removed by the first `changes` changes still has to be overwritten.
-    pub(super) fn has_any_up_to(&self, changes: u64, orders: &Orders) -> bool {
+    pub(super) fn has_any_up_to(&self, changes: u64, orders: &FileOpQueue) -> bool {
         let mut all = self.waiting.iter().chain(orders.erasures());
         all.any(|erasure| erasure.due <= changes)
     }
 
     /// Whether an overwrite in `file` is pending or in flight.
-    pub(super) fn has_any_in(&self, file: FileNumber, orders: &Orders) -> bool {
+    pub(super) fn has_any_in(&self, file: FileNumber, orders: &FileOpQueue) -> bool {
         let mut all = self.waiting.iter().chain(orders.erasures());
         all.any(|erasure| erasure.file == file)
     }
 
     /// Whether an erasure in the last batch needs a further batch, and none is in flight.
     #[inline]
-    pub(crate) fn needs_batch(&self, durable: u64, orders: &Orders) -> bool {
+    pub(crate) fn needs_batch(&self, durable: u64, orders: &FileOpQueue) -> bool {
         let is_in_last = |erasure: &Erasure| {
             erasure.due <= durable && (erasure.file, erasure.range.start) >= self.last_batch
         };
@@ -179,7 +179,7 @@ impl Eraser {
         segments: &Segments,
         durable: u64,
         is_busy: impl Fn(FileNumber) -> bool,
-        orders: &mut Orders,
+        orders: &mut FileOpQueue,
     ) {
         if self.waiting.is_empty() || orders.erasures().next().is_some() {
             return;

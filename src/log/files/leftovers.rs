@@ -8,7 +8,7 @@
 //! Invariant: the segment that follows a failed batch is kept until that batch's records are
 //! durably gone. Only its header tells recovery that they are invalid.
 
-use super::orders::{Orders, Purpose};
+use super::orders::{FileOpQueue, Purpose};
 use crate::format::file_op::{FileNumber, Work};
 use crate::messages::segments::Segments;
 use std::collections::BTreeSet;
@@ -55,7 +55,7 @@ impl Leftovers {
     }
 
     /// Submits the operations that are due.
-    pub(crate) fn clear(&mut self, segments: &Segments, orders: &mut Orders) {
+    pub(crate) fn clear(&mut self, segments: &Segments, orders: &mut FileOpQueue) {
         if !self.tails.is_empty() {
             self.cut_tail(segments, orders);
         }
@@ -71,7 +71,7 @@ impl Leftovers {
         }
     }
 
-    fn cut_tail(&mut self, segments: &Segments, orders: &mut Orders) {
+    fn cut_tail(&mut self, segments: &Segments, orders: &mut FileOpQueue) {
         let is_cutting = |purpose: &Purpose| matches!(purpose, Purpose::CutOff(_));
         if orders.purposes().any(is_cutting) {
             return;

@@ -67,12 +67,12 @@ use indexing::IndexFiles;
 use leftovers::Leftovers;
 use manifests::Manifests;
 use names::FileNames;
-use orders::{Orders, Purpose};
+use orders::{FileOpQueue, Purpose};
 use packing::Packer;
 use reading::Reads;
 use states::StateLocations;
 use std::sync::Arc;
-use views::{Viewed, Views};
+use views::{FilesInViews, Views};
 use writer::CommitWriter;
 
 /// The components that store a log in files. Its methods coordinate work that spans several of
@@ -80,7 +80,7 @@ use writer::CommitWriter;
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(crate) names: FileNames,
-    pub(crate) orders: Orders,
+    pub(crate) orders: FileOpQueue,
     pub(crate) writer: CommitWriter,
     pub(crate) states: StateLocations,
     pub(crate) cache: Cache,
@@ -99,7 +99,7 @@ pub(crate) struct Files {
     /// Whether a truncation, removal or overwrite failed. Such work then waits for `Log::retry`.
     pub(crate) is_resting: bool,
     pub(crate) eraser: Eraser,
-    pub(crate) viewed: Viewed,
+    pub(crate) viewed: FilesInViews,
     /// Whether the stream was deleted, and its directory is to be removed.
     pub(crate) is_deleted: bool,
     /// Whether the deletion keeps the files for an operator.
@@ -110,7 +110,7 @@ impl Files {
     pub(crate) fn new(directory: Arc<StreamDirectory>, seed: u64) -> Files {
         Files {
             names: FileNames::new(seed),
-            orders: Orders::new(directory),
+            orders: FileOpQueue::new(directory),
             writer: CommitWriter::default(),
             states: StateLocations::default(),
             cache: Cache::default(),
@@ -127,7 +127,7 @@ impl Files {
             holes: Holes::default(),
             is_resting: false,
             eraser: Eraser::default(),
-            viewed: Viewed::default(),
+            viewed: FilesInViews::default(),
             is_deleted: false,
             is_set_aside: false,
         }
@@ -150,7 +150,7 @@ impl Files {
             }
             match segment.alive() {
                 0 => self.emptied.add(segment.number()),
-                _ => self.compactor.look_at(segment, segment::BYTES_MAX),
+                _ => self.compactor.review_segment(segment, segment::BYTES_MAX),
             }
         }
         self.index.review(&mut messages.segments);
@@ -215,9 +215,9 @@ impl Files {
             (Purpose::CutOff(number), None) => self.leftovers.mark_cut(number, segments),
             (Purpose::RemoveStrays(strays), None) => self.leftovers.forget_removed(&strays),
             (Purpose::CutOff(_) | Purpose::RemoveStrays(_), Some(_)) => self.is_resting = true,
-            (Purpose::Erase(erasures), None) => erasures
-                .iter()
-                .for_each(|it| self.packer.look_again(it.file)),
+            (Purpose::Erase(erasures), None) => {
+                erasures.iter().for_each(|it| self.packer.requeue(it.file))
+            }
             (Purpose::Pack(number), error) => {
                 self.packer
                     .finish(number, error.is_some(), &mut self.compactor)

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 /// The file operations that are queued or in flight.
 #[derive(Debug)]
-pub(crate) struct Orders {
+pub(crate) struct FileOpQueue {
     pub(crate) directory: Arc<StreamDirectory>,
     next_ticket: u64,
     due: Vec<FileOp>,
@@ -70,9 +70,9 @@ impl Purpose {
     }
 }
 
-impl Orders {
-    pub(crate) fn new(directory: Arc<StreamDirectory>) -> Orders {
-        Orders {
+impl FileOpQueue {
+    pub(crate) fn new(directory: Arc<StreamDirectory>) -> FileOpQueue {
+        FileOpQueue {
             directory,
             next_ticket: 1,
             due: Vec::new(),

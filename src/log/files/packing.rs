@@ -8,7 +8,7 @@
 //! Invariant: only reads may access a file while it is being compressed.
 
 use super::compaction::Compactor;
-use super::orders::{Orders, Purpose};
+use super::orders::{FileOpQueue, Purpose};
 use crate::format::file_op::{FileNumber, Work};
 use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
@@ -22,7 +22,7 @@ pub(crate) struct Packer {
 
 impl Packer {
     /// Requeues a file that was written to, and so is no longer compressed.
-    pub(super) fn look_again(&mut self, file: FileNumber) {
+    pub(super) fn requeue(&mut self, file: FileNumber) {
         self.next = self.next.min(file);
     }
 
@@ -37,7 +37,7 @@ impl Packer {
         &mut self,
         file: FileNumber,
         compactor: &mut Compactor,
-        orders: &mut Orders,
+        orders: &mut FileOpQueue,
     ) {
         compactor.packed = Some(file);
         self.next = FileNumber(file.0 + 1);
@@ -47,7 +47,7 @@ impl Packer {
     pub(crate) fn finish(&mut self, file: FileNumber, has_failed: bool, compactor: &mut Compactor) {
         compactor.packed = None;
         if has_failed {
-            self.look_again(file);
+            self.requeue(file);
             compactor.rest();
         }
     }

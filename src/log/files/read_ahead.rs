@@ -16,7 +16,7 @@
 use super::Files;
 use crate::format::file_op::FileNumber;
 use crate::messages::Messages;
-use crate::messages::content::Origin;
+use crate::messages::content::ReadOrigin;
 use crate::messages::segments::Segments;
 use crate::messages::wanted::Part;
 use std::cell::RefCell;
@@ -45,7 +45,7 @@ const ENTERED_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Replays {
     /// The reads in flight, by file and offset.
-    out: Vec<(FileNumber, u32, Origin)>,
+    out: Vec<(FileNumber, u32, ReadOrigin)>,
     entered: RefCell<Vec<(FileNumber, u32)>>,
     /// Oldest first. Some may already be evicted.
     passed: VecDeque<(FileNumber, Range<u32>)>,
@@ -53,23 +53,23 @@ pub(super) struct Replays {
 }
 
 impl Replays {
-    pub(super) fn has_reads_out(&self) -> bool {
+    pub(super) fn has_reads_in_flight(&self) -> bool {
         !self.out.is_empty()
     }
 
-    pub(super) fn note_read(&mut self, file: FileNumber, start: u32, origin: Origin) {
+    pub(super) fn note_read(&mut self, file: FileNumber, start: u32, origin: ReadOrigin) {
         self.out.push((file, start, origin));
     }
 
     /// Records that a reader has caught up with an in-flight read, and is waiting for it.
     pub(super) fn note_awaited(&mut self, file: FileNumber, start: u32) {
         if let Some(place) = self.place_of(file, start) {
-            self.out[place].2 = Origin::Replay;
+            self.out[place].2 = ReadOrigin::Replay;
         }
     }
 
     /// Records a completed read. Returns `None` if it was not part of a replay.
-    pub(super) fn finish_read(&mut self, file: FileNumber, start: u32) -> Option<Origin> {
+    pub(super) fn finish_read(&mut self, file: FileNumber, start: u32) -> Option<ReadOrigin> {
         let place = self.place_of(file, start)?;
         Some(self.out.swap_remove(place).2)
     }
@@ -107,7 +107,7 @@ impl Files {
         {
             if let Some(index) = messages.segments.with_file(file) {
                 self.free_behind(&mut messages.segments, index, start);
-                self.order_ahead(messages, index, start);
+                self.submit_read_ahead(messages, index, start);
             }
         }
     }
@@ -128,7 +128,12 @@ impl Files {
     }
 
     /// Reads ahead from the chunk at `start` in the segment at `index`.
-    fn order_ahead(&mut self, messages: &Messages, mut index: usize, start: u32) -> Option<()> {
+    fn submit_read_ahead(
+        &mut self,
+        messages: &Messages,
+        mut index: usize,
+        start: u32,
+    ) -> Option<()> {
         let mut place = messages.segments[index].content.end_of_piece(start)?;
         let mut ahead = 0;
         for _ in 0..STEPS_MAX {
@@ -151,7 +156,7 @@ impl Files {
                 None => {
                     let range = segment.to_read(offset, READ_BYTES);
                     (range.len() <= bytes_max).then_some(())?;
-                    self.reader().order(segment, range, Origin::Ahead)?.end
+                    self.reader().order(segment, range, ReadOrigin::Ahead)?.end
                 }
             };
             ahead += (place - offset) as usize;

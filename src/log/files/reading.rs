@@ -7,11 +7,11 @@ use super::Files;
 use super::cache::Cache;
 use super::compaction::Compactor;
 use super::holes::{Hole, HoleContent, Holes};
-use super::orders::{Orders, Purpose};
+use super::orders::{FileOpQueue, Purpose};
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::format::record;
 use crate::messages::Messages;
-use crate::messages::content::{Need, Origin, PIECE_BYTES};
+use crate::messages::content::{PIECE_BYTES, ReadOrigin, Usage};
 use crate::messages::segment::{Entry, Segment};
 use crate::messages::segments::Segments;
 use crate::messages::wanted::Part;
@@ -58,7 +58,7 @@ impl Reads {
         self.failures(file, offset) >= READ_ATTEMPTS
     }
 
-    pub(super) fn take_untold(&mut self) -> Option<RangeInclusive<Sequence>> {
+    pub(super) fn take_unreported(&mut self) -> Option<RangeInclusive<Sequence>> {
         self.untold.take()
     }
 }
@@ -95,10 +95,10 @@ pub(crate) fn look_up<'a>(
         }
         (None, _) => return Lookup::Gone,
     };
-    segment.need.set(Need::Used);
+    segment.need.set(Usage::Used);
     match (segment.read(entry), files) {
         (Some(message), Some(files)) if is_counted => {
-            files.cache.note_found();
+            files.cache.record_hit();
             Lookup::Ready(message)
         }
         (Some(message), _) => Lookup::Ready(message),
@@ -109,7 +109,7 @@ pub(crate) fn look_up<'a>(
 
 /// Pads a short read with zeros. A complete read is not converted to a `Vec`, which would copy a
 /// pooled buffer.
-pub(super) fn filled_up(read: Bytes, wanted: usize) -> Bytes {
+pub(super) fn zero_padded(read: Bytes, wanted: usize) -> Bytes {
     if read.len() == wanted {
         return read;
     }
@@ -123,7 +123,7 @@ pub(super) fn filled_up(read: Bytes, wanted: usize) -> Bytes {
 pub(crate) struct Reader<'a> {
     reads: &'a mut Reads,
     cache: &'a mut Cache,
-    orders: &'a mut Orders,
+    orders: &'a mut FileOpQueue,
     compactor: &'a Compactor,
     report: &'a mut Option<Box<Report>>,
     holes: &'a mut Holes,
@@ -156,10 +156,10 @@ impl Files {
 impl Reader<'_> {
     /// Chooses how much to read from `offset`: a whole chunk if the reader appears sequential,
     /// meaning that the preceding chunk is cached, or that little was skipped since the last read.
-    fn extent(&self, segment: &Segment, offset: u32) -> (usize, Origin) {
+    fn extent(&self, segment: &Segment, offset: u32) -> (usize, ReadOrigin) {
         if self.reads.failures(segment.number(), offset) > 0 {
             // A bad block may follow the message, so read only the message.
-            return (0, Origin::Random);
+            return (0, ReadOrigin::Random);
         }
         let last = self
             .reads
@@ -170,10 +170,10 @@ impl Reader<'_> {
         if is_near || segment.content.has_piece_before(offset) {
             (
                 self.cache.room.clamp(RANDOM_READ_BYTES, PIECE_BYTES),
-                Origin::Replay,
+                ReadOrigin::Replay,
             )
         } else {
-            (RANDOM_READ_BYTES, Origin::Random)
+            (RANDOM_READ_BYTES, ReadOrigin::Random)
         }
     }
 
@@ -217,13 +217,13 @@ impl Reader<'_> {
         &mut self,
         segment: &Segment,
         mut range: Range<u32>,
-        origin: Origin,
+        origin: ReadOrigin,
     ) -> Option<Range<u32>> {
         let number = segment.number();
         let offset = range.start;
         let has_failed = match origin {
-            Origin::Ahead => self.reads.failures(number, offset) > 0,
-            Origin::Random | Origin::Replay => self.reads.has_given_up(number, offset),
+            ReadOrigin::Ahead => self.reads.failures(number, offset) > 0,
+            ReadOrigin::Random | ReadOrigin::Replay => self.reads.has_given_up(number, offset),
         };
         if has_failed || self.compactor.is_replacing(number) {
             return None;
@@ -234,7 +234,7 @@ impl Reader<'_> {
             {
                 if out.contains(&offset) {
                     if let (Some(replays), false) =
-                        (&mut self.cache.replays, origin == Origin::Ahead)
+                        (&mut self.cache.replays, origin == ReadOrigin::Ahead)
                     {
                         replays.note_awaited(number, out.start);
                     }
@@ -251,7 +251,7 @@ impl Reader<'_> {
         };
         self.cache.room = self.cache.room.saturating_sub(range.len());
         self.reads.last = Some((number, range.end));
-        if origin != Origin::Random {
+        if origin != ReadOrigin::Random {
             let replays = self.cache.replays.get_or_insert_default();
             replays.note_read(number, offset, origin);
         }
@@ -269,7 +269,7 @@ impl Reader<'_> {
     ) {
         let replays = self.cache.replays.as_mut();
         let origin = replays.and_then(|replays| replays.finish_read(number, range.start));
-        let origin = origin.unwrap_or(Origin::Random);
+        let origin = origin.unwrap_or(ReadOrigin::Random);
         let index = segments.with_file(number);
         let Some(segment) = index.and_then(|index| segments.get_mut(index)) else {
             return;
@@ -278,13 +278,13 @@ impl Reader<'_> {
         let messages = segment.messages_in(range.start, wanted);
         let Ok(bytes) = result else {
             // The caller will retry.
-            if origin != Origin::Ahead {
+            if origin != ReadOrigin::Ahead {
                 *self.reads.failed.entry((number, range.start)).or_default() += 1;
             }
             return;
         };
         self.reads.failed.remove(&(number, range.start));
-        let bytes = filled_up(bytes, wanted);
+        let bytes = zero_padded(bytes, wanted);
         let mut marked = None;
         for (sequence, entry) in messages {
             let start = (entry.offset - range.start) as usize;
@@ -303,9 +303,9 @@ impl Reader<'_> {
         let bytes = marked.map_or(bytes, Bytes::from);
         segment.content.insert(range.start, bytes, origin);
         self.cache.add_read(number, range);
-        if origin != Origin::Ahead {
-            segment.need.set(Need::Awaited);
-            self.cache.note_miss();
+        if origin != ReadOrigin::Ahead {
+            segment.need.set(Usage::Awaited);
+            self.cache.record_miss();
         }
     }
 

@@ -8,8 +8,8 @@ use super::Files;
 use super::compaction::{AfterSlice, Compactor, Copying};
 use super::erasing::Eraser;
 use super::leftovers::Leftovers;
-use super::orders::{Orders, Purpose};
-use super::views::{Viewed, Views};
+use super::orders::{FileOpQueue, Purpose};
+use super::views::{FilesInViews, Views};
 use crate::format::file_op::{FileNumber, FileResult};
 use crate::messages::Messages;
 use crate::messages::segment::Segment;
@@ -20,8 +20,8 @@ use crate::messages::segments::Segments;
 struct FileUsers<'a> {
     leftovers: &'a Leftovers,
     eraser: &'a Eraser,
-    viewed: &'a Viewed,
-    orders: &'a Orders,
+    viewed: &'a FilesInViews,
+    orders: &'a FileOpQueue,
 }
 
 impl FileUsers<'_> {
@@ -113,7 +113,7 @@ impl Files {
                 views.file_is_replaced(file, &copied);
                 self.cache.forget(|number| number == file);
                 self.index.write_later(file);
-                self.packer.look_again(file);
+                self.packer.requeue(file);
                 self.index.recount(segment);
             }
             (Copying::SyncNames, Ok(_)) => compactor.finish(segment),

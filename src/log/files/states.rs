@@ -132,7 +132,7 @@ impl StateLocations {
             if !state.is_removed || state.oldest < state.latest {
                 states.bytes += state.bytes;
                 states.by_name.insert(name.into(), state);
-                states.like(state).insert((state.latest, name.into()));
+                states.set_for(state).insert((state.latest, name.into()));
                 states.removal_is_durable(name);
             }
         }
@@ -311,18 +311,18 @@ impl StateLocations {
         };
         self.bytes += state.bytes;
         self.by_name.insert(name.into(), state);
-        self.like(state).insert((file, name.into()));
+        self.set_for(state).insert((file, name.into()));
     }
 
     fn forget(&mut self, name: &[u8]) -> Option<State> {
         let (name, state) = self.by_name.remove_entry(name)?;
-        self.like(state).remove(&(state.latest, name));
+        self.set_for(state).remove(&(state.latest, name));
         self.bytes -= state.bytes;
         Some(state)
     }
 
     /// Returns the set that `state` belongs in: `values` or `removals`.
-    fn like(&mut self, state: State) -> &mut BTreeSet<(FileNumber, Box<[u8]>)> {
+    fn set_for(&mut self, state: State) -> &mut BTreeSet<(FileNumber, Box<[u8]>)> {
         if state.is_removed {
             &mut self.removals
         } else {
@@ -354,7 +354,7 @@ impl StateLocations {
             let bytes = self.take_copied(copy);
             if let Some(index) = segments.with_file(copy) {
                 segments[index].discount_other_bytes(bytes);
-                compactor.look_at(&segments[index], bytes_max);
+                compactor.review_segment(&segments[index], bytes_max);
             }
         }
     }

@@ -27,12 +27,12 @@ impl FileStatus<'_> {
     }
 
     /// Whether a commit batch was acknowledged but not yet fsynced.
-    pub fn has_unflushed_answers(self) -> bool {
+    pub fn has_unsynced_acks(self) -> bool {
         self.files
-            .is_some_and(|files| files.writer.has_unflushed_answers())
+            .is_some_and(|files| files.writer.has_unsynced_acks())
     }
 
-    pub fn has_batch_out(self) -> bool {
+    pub fn has_batch_in_flight(self) -> bool {
         self.files
             .is_some_and(|files| files.orders.batch().is_some())
     }
@@ -98,7 +98,7 @@ impl FileStatus<'_> {
     /// The disk space that new messages must leave free, so that compaction can reclaim more.
     #[inline]
     pub fn room_for_copies(self) -> u64 {
-        self.files.map_or(0, |files| files.compactor.room_wanted())
+        self.files.map_or(0, |files| files.compactor.space_wanted())
     }
 
     /// The memory used by cached records and entries, including in-flight reads.

@@ -44,7 +44,7 @@ impl Upkeep<'_> {
 
     /// Returns the range of messages that reads have found damaged since the last call.
     pub fn take_new_damage(&mut self) -> Option<RangeInclusive<Sequence>> {
-        self.files.as_mut()?.reads.take_untold()
+        self.files.as_mut()?.reads.take_unreported()
     }
 
     /// At shutdown, requests the end mark, which is written once no batch is in flight.

@@ -15,7 +15,7 @@
 
 use super::Files;
 use super::orders::Purpose;
-use super::reading::{filled_up, look_up};
+use super::reading::{look_up, zero_padded};
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::format::record::{self, Record, Salt, length};
 use crate::messages::Messages;
@@ -303,7 +303,7 @@ impl Views {
         window.has_failed = result.is_err();
         if let Ok(bytes) = result {
             // Bytes missing from the file count as damaged.
-            let bytes = filled_up(bytes, range.len());
+            let bytes = zero_padded(bytes, range.len());
             window.file = file;
             window.start = range.start;
             window.bytes = bytes;
@@ -394,9 +394,9 @@ impl Window {
 
 /// The files that views need, as of the last time that the log submitted file operations.
 #[derive(Debug, Default)]
-pub(crate) struct Viewed(Vec<RangeInclusive<FileNumber>>);
+pub(crate) struct FilesInViews(Vec<RangeInclusive<FileNumber>>);
 
-impl Viewed {
+impl FilesInViews {
     pub(crate) fn update(&mut self, views: &Views) {
         self.0.clear();
         self.0.extend(views.files());

@@ -28,7 +28,7 @@
 //! - An acknowledged batch stays in memory until it, or its copy, is durable.
 
 use super::cache::Cache;
-use super::orders::{Orders, Purpose};
+use super::orders::{FileOpQueue, Purpose};
 use crate::Sequence;
 use crate::format::file_op::{FileError, FileNumber, Work};
 use crate::format::head::{HEAD_BYTES, Head};
@@ -127,7 +127,7 @@ impl CommitWriter {
         self.answered.map_or(self.durable, |(changes, _)| changes)
     }
 
-    pub(crate) fn has_unflushed_answers(&self) -> bool {
+    pub(crate) fn has_unsynced_acks(&self) -> bool {
         self.answered.is_some()
     }
 
@@ -189,7 +189,7 @@ impl CommitWriter {
     }
 
     /// The change count at which a message is durable. `None` if it is not in any batch yet.
-    pub(crate) fn changes_for(&self, sequence: Sequence, orders: &Orders) -> Option<u64> {
+    pub(crate) fn changes_for(&self, sequence: Sequence, orders: &FileOpQueue) -> Option<u64> {
         match (self.answered, orders.batch()) {
             _ if sequence < self.durable_next => Some(self.durable),
             (Some((changes, next)), _) if sequence < next => Some(changes),
@@ -205,7 +205,7 @@ impl CommitWriter {
         changes: u64,
         is_cutting: bool,
         messages: &Messages,
-        orders: &Orders,
+        orders: &FileOpQueue,
     ) -> Option<BatchKind> {
         if !self.is_flush_wanted || self.is_held_back || self.fault.is_some() || is_cutting {
             return None;
@@ -249,7 +249,7 @@ impl CommitWriter {
         messages: &mut Messages,
         first: Sequence,
         cache: &mut Cache,
-        orders: &mut Orders,
+        orders: &mut FileOpQueue,
     ) {
         let next = messages.next;
         let last_time = messages.last_time;

@@ -82,7 +82,7 @@ pub(crate) struct BodyReader {
 
 /// Why a reader cannot return the next item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lack {
+pub(crate) enum BodyReadError {
     /// This range of the file must be read first.
     Unread { offset: u32, bytes: u32 },
     /// The file is truncated or corrupt.
@@ -103,8 +103,8 @@ impl BodyReader {
         self.file_bytes
     }
 
-    /// Supplies the result of the read that [`Lack::Unread`] requested. An empty result means end
-    /// of file.
+    /// Supplies the result of the read that [`BodyReadError::Unread`] requested. An empty result
+    /// means end of file.
     pub(crate) fn feed(&mut self, bytes: Bytes) {
         self.read_bytes = if bytes.is_empty() {
             self.file_bytes
@@ -119,12 +119,12 @@ impl BodyReader {
     }
 
     /// Reads the head at the start of the file. `stream` is the stream's number.
-    pub(crate) fn head(&mut self, stream: u64) -> Result<Checkpoint, Lack> {
+    pub(crate) fn head(&mut self, stream: u64) -> Result<Checkpoint, BodyReadError> {
         let start = self.peek(Checkpoint::START_BYTES)?;
         let bytes = Checkpoint::head_bytes(start).min(self.file_bytes.into());
         let bytes = self.peek(bytes)?;
-        let head = Checkpoint::from_bytes(bytes, stream).ok_or(Lack::Invalid)?;
-        let crc = bytes.last_chunk().ok_or(Lack::Invalid)?;
+        let head = Checkpoint::from_bytes(bytes, stream).ok_or(BodyReadError::Invalid)?;
+        let crc = bytes.last_chunk().ok_or(BodyReadError::Invalid)?;
         let used = bytes.len();
         self.crc = u32::from_le_bytes(*crc);
         self.unused.advance(used);
@@ -136,27 +136,27 @@ impl BodyReader {
         self.unused.is_empty() && self.read_bytes == self.file_bytes
     }
 
-    pub(crate) fn next_part(&mut self) -> Result<Bytes, Lack> {
-        let bytes = u32_at(self.peek(4)?, 0).ok_or(Lack::Invalid)?;
+    pub(crate) fn next_part(&mut self) -> Result<Bytes, BodyReadError> {
+        let bytes = u32_at(self.peek(4)?, 0).ok_or(BodyReadError::Invalid)?;
         let whole = self.peek(FRAME_BYTES as u64 + u64::from(bytes))?;
         let crc = checksum(self.crc, &whole[..4], &whole[FRAME_BYTES..]);
         if u32_at(whole, 4) != Some(crc) {
-            return Err(Lack::Invalid);
+            return Err(BodyReadError::Invalid);
         }
         self.crc = crc;
         self.unused.advance(FRAME_BYTES);
         Ok(self.unused.split_to(bytes as usize))
     }
 
-    fn peek(&self, bytes: u64) -> Result<&[u8], Lack> {
+    fn peek(&self, bytes: u64) -> Result<&[u8], BodyReadError> {
         let left = self.file_bytes.saturating_sub(self.read_bytes);
         match u32::try_from(bytes.saturating_sub(self.unused.len() as u64)) {
             Ok(0) => Ok(&self.unused[..usize::try_from(bytes).unwrap_or(0)]),
-            Ok(missing) if missing <= left => Err(Lack::Unread {
+            Ok(missing) if missing <= left => Err(BodyReadError::Unread {
                 offset: self.read_bytes,
                 bytes: missing.max(READ_BYTES).min(left),
             }),
-            _ => Err(Lack::Invalid),
+            _ => Err(BodyReadError::Invalid),
         }
     }
 }
@@ -197,8 +197,8 @@ mod tests {
             };
             match result {
                 Ok(()) => {}
-                Err(Lack::Invalid) => return None,
-                Err(Lack::Unread { offset, bytes }) => {
+                Err(BodyReadError::Invalid) => return None,
+                Err(BodyReadError::Unread { offset, bytes }) => {
                     let rest = &file[offset as usize..][..bytes.min(3) as usize];
                     reader.feed(Bytes::copy_from_slice(rest));
                 }

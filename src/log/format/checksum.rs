@@ -16,7 +16,7 @@ const LONG_BYTES: usize = 768;
 
 /// Installs `function` for the short records of all logs in the process. Only the first call has an
 /// effect.
-pub fn lend_crc32c(function: Crc32c) {
+pub fn install_crc32c(function: Crc32c) {
     FOR_SHORT.get_or_init(|| function);
 }
 

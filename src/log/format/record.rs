@@ -259,13 +259,13 @@ fn place(record: &[u8], offset: u32) -> u32 {
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
 /// Maximum record length for single-bit correction, which then takes about 1 ms.
-const MENDED_BYTES_MAX: usize = 64 << 10;
+const CORRECTED_BYTES_MAX: usize = 64 << 10;
 
 /// Reconstructs the first record in `bytes`, if only its length or a single bit is wrong. A record
 /// with a wrong length must fill `bytes`.
-pub(crate) fn mended(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
+pub(crate) fn error_corrected(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
     let difference = |record: &[u8]| Some(u32_at(record, 4)? ^ checksum(record, salt, offset));
-    let is_possible = |record: &&[u8]| (HEAD_BYTES..=MENDED_BYTES_MAX).contains(&record.len());
+    let is_possible = |record: &&[u8]| (HEAD_BYTES..=CORRECTED_BYTES_MAX).contains(&record.len());
     if is_possible(&bytes) && difference(bytes)? == 0 {
         return Some(bytes.to_vec());
     }
@@ -396,10 +396,10 @@ mod tests {
         for bit in 0..8 * record.len() {
             let mut damaged = record.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            let mended = mended(&damaged, salt, offset).expect("one bit");
-            assert_eq!(mended[8..], record[8..], "{bit}");
+            let error_corrected = error_corrected(&damaged, salt, offset).expect("one bit");
+            assert_eq!(error_corrected[8..], record[8..], "{bit}");
         }
         record[33] ^= 3;
-        assert_eq!(mended(&record, salt, offset), None);
+        assert_eq!(error_corrected(&record, salt, offset), None);
     }
 }

@@ -202,7 +202,7 @@ impl Scan {
         }
         self.checked = 0;
         // The batch is incomplete.
-        let flipped = self.with_wrong_bit(at);
+        let flipped = self.with_flipped_bit(at);
         let mut from = at;
         while let Some((commit, end)) = self.next_commit(from) {
             from = end;
@@ -232,9 +232,9 @@ impl Scan {
     /// Reconstructs the record at `at` if a single bit is flipped. A torn write leaves zeros for a
     /// missing sector or its remainder, so a byte that now reads zero there does not count as a
     /// flip.
-    fn with_wrong_bit(&self, at: usize) -> Option<Vec<u8>> {
+    fn with_flipped_bit(&self, at: usize) -> Option<Vec<u8>> {
         let bytes = self.get(at..self.read_end())?;
-        let written = record::mended(bytes, self.salt, length(at))?;
+        let written = record::error_corrected(bytes, self.salt, length(at))?;
         let wrong = written
             .iter()
             .zip(bytes)

@@ -157,7 +157,7 @@ impl Log {
             if let Some(files) = self.files.as_mut().filter(|files| !files.is_resting) {
                 files.erase(&self.messages.segments);
                 // After a failed fsync, a tail may hold the only copy of acknowledged messages.
-                if !files.writer.has_unflushed_answers() {
+                if !files.writer.has_unsynced_acks() {
                     let segments = &self.messages.segments;
                     files.leftovers.clear(segments, &mut files.orders);
                 }

@@ -20,7 +20,7 @@ pub enum Copied {
 }
 
 /// Number of messages that one search for gaps scans.
-const PASSED_A_SLICE: usize = 8192;
+const SCANNED_PER_SLICE: usize = 8192;
 
 impl Log {
     /// Appends the messages in `from..end` to `out`, until it holds `bytes`. Advances `from`.
@@ -59,7 +59,7 @@ impl Log {
     /// Appends removals for some of the sequences in `from..end` that have no message. Advances
     /// `from`.
     pub fn copy_holes(&self, from: &mut Sequence, end: Sequence, out: &mut Vec<u8>) {
-        for _ in 0..PASSED_A_SLICE {
+        for _ in 0..SCANNED_PER_SLICE {
             if *from >= end {
                 return;
             }

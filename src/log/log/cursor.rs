@@ -6,10 +6,10 @@ use super::Log;
 use crate::files::Files;
 use crate::format::record;
 use crate::messages::Messages;
-use crate::messages::content::{Need, Window};
+use crate::messages::content::{Usage, Window};
 use crate::messages::segment::{Entry, Segment};
 use crate::messages::sieve::Sieve;
-use crate::{Filter, Found, Sequence, Stored, Verdicts};
+use crate::{Filter, Found, MatchCache, Sequence, Stored};
 
 /// Yields messages in sequence order, skipping removed ones.
 ///
@@ -98,7 +98,7 @@ impl<'a> Cursor<'a> {
     /// Caches match results in `verdicts`, so that each subject is compared only once, even across
     /// cursors. `verdicts` must belong to the same filter.
     #[inline]
-    pub fn remember_in(&mut self, verdicts: &'a mut Verdicts) {
+    pub fn remember_in(&mut self, verdicts: &'a mut MatchCache) {
         if let Some(sieve) = &mut self.sieve {
             sieve.verdicts = Some(verdicts);
         }
@@ -127,7 +127,7 @@ impl<'a> Cursor<'a> {
         } else {
             segment.entries_from(from)
         };
-        segment.need.set(Need::Used);
+        segment.need.set(Usage::Used);
         if !self.segment.is_some_and(|own| std::ptr::eq(own, segment)) {
             self.segment = Some(segment);
             self.window = Window::default();
@@ -190,7 +190,7 @@ impl<'a> Iterator for Cursor<'a> {
             self.next = segment.sequence_of(entry) + 1;
             self.entries = later;
             if let Some(files) = self.files.filter(|_| !self.is_again) {
-                files.cache.note_found();
+                files.cache.record_hit();
             }
             return Some(message);
         }

@@ -24,7 +24,7 @@ pub enum Forgotten {
 }
 
 /// Number of messages that [`Log::forget_some`] removes individually per slice.
-const FORGOTTEN_A_SLICE: usize = 512;
+const FORGOTTEN_PER_SLICE: usize = 512;
 
 impl Log {
     /// Removes the messages of `Messages::leading_segment`, calling `each` with every subject and
@@ -40,7 +40,7 @@ impl Log {
         let last = self.messages.segments[index + 1].base - 1;
         let is_dropped = self.messages.clear_segment(index, each);
         if is_dropped {
-            self.look_at(index);
+            self.review_segment(index);
             self.record(&Change::Remove(0, last));
             self.tap_removal(0, last);
         }
@@ -63,7 +63,7 @@ impl Log {
         for index in 0..self.messages.segments.len() {
             if self.messages.segments[index].alive() > 0 {
                 self.messages.segments[index].clear();
-                self.look_at(index);
+                self.review_segment(index);
             }
         }
         self.changes += 1;
@@ -74,7 +74,7 @@ impl Log {
     /// must already be recorded in the files.
     pub fn forget_some(&mut self, range: &mut RangeInclusive<Sequence>) -> Forgotten {
         let end = *range.end();
-        for _ in 0..FORGOTTEN_A_SLICE {
+        for _ in 0..FORGOTTEN_PER_SLICE {
             let first = self.messages.segments.first_from(*range.start());
             let Some(sequence) = first.filter(|sequence| *sequence <= end) else {
                 return Forgotten::All;
@@ -84,7 +84,7 @@ impl Log {
             let is_whole = next.is_some_and(|next| next.base - 1 <= end)
                 && self.messages.segments[index].first_from(0) == Some(sequence);
             if is_whole && self.views.is_empty() && self.messages.clear_segment(index, |_, _| {}) {
-                self.look_at(index);
+                self.review_segment(index);
                 return Forgotten::More;
             }
             if !self.is_indexed(sequence) {

@@ -127,7 +127,7 @@ impl Log {
         self.open_segment(record::message_bytes(message));
         if let Some(closed) = self.messages.push(message) {
             let open = self.messages.segments.back().expect("one segment is open");
-            self.note_closed(open.number(), Some(closed));
+            self.cache_closed_piece(open.number(), Some(closed));
         }
         self.changes += 1;
         self.appended += 1;
@@ -203,7 +203,7 @@ impl Log {
             self.views.keep(&self.messages.segments[index], sequence);
         }
         let removed = self.messages.remove_at(index, sequence)?;
-        self.look_at(index);
+        self.review_segment(index);
         Some(removed)
     }
 

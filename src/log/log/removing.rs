@@ -21,7 +21,7 @@ impl Log {
             return first;
         }
         let end = self.messages.remove_range_at(index, first, last);
-        self.look_at(index);
+        self.review_segment(index);
         self.record(&Change::Remove(first, end));
         self.tap_removal(first, end);
         self.changes += 1;

@@ -215,7 +215,7 @@ impl Log {
                 continue;
             }
             let wanted = self.first_wanted(hole, files.holes.next, &losses);
-            if wanted.is_some() || !self.order_patches(&losses) {
+            if wanted.is_some() || !self.schedule_patches(&losses) {
                 return wanted;
             }
         }
@@ -308,7 +308,7 @@ impl Log {
 
     /// Schedules the patches of the first hole, once all its sequences are answered. Returns
     /// `false` if it must wait.
-    fn order_patches(&mut self, losses: &Losses) -> bool {
+    fn schedule_patches(&mut self, losses: &Losses) -> bool {
         let files = self.files.as_ref().expect("it has a hole");
         let hole = files.holes.open.front().expect("it is being repaired");
         let records = &files.holes.refills;

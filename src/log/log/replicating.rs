@@ -41,7 +41,7 @@ impl Log {
     /// Adds the changes so far to entry 1, unless the first batch is in flight. That batch may have
     /// failed, and no group closes entries before it is durable.
     pub fn widen_first_entry(&mut self) {
-        if self.files().has_batch_out() {
+        if self.files().has_batch_in_flight() {
             return;
         }
         self.replicator().widen_first_entry();

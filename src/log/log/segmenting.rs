@@ -59,7 +59,7 @@ impl Log {
     fn closing_bytes_in_burst(&self) -> usize {
         let usual = self.closing_bytes();
         let files = self.files();
-        if files.is_batch_early() && files.has_batch_out() && !self.is_replicated() {
+        if files.is_batch_early() && files.has_batch_in_flight() && !self.is_replicated() {
             usual + BURST_BYTES.min(2 * usual)
         } else {
             usual
@@ -68,7 +68,7 @@ impl Log {
 
     /// Registers a closed chunk with the cache, so that it can be evicted.
     #[inline]
-    pub(super) fn note_closed(&mut self, number: FileNumber, closed: Option<Range<u32>>) {
+    pub(super) fn cache_closed_piece(&mut self, number: FileNumber, closed: Option<Range<u32>>) {
         if let (Some(closed), Some(files)) = (closed, &mut self.files) {
             files.cache.add(number, closed);
         }
@@ -113,7 +113,7 @@ impl Log {
         let last = self.messages.segments.len() - 1;
         let number = self.messages.segments[last].number();
         let closed = self.messages.segments[last].content.close();
-        self.note_closed(number, closed);
+        self.cache_closed_piece(number, closed);
         if let Some(files) = &mut self.files
             && self.messages.segments[last].has_tail()
         {
@@ -127,12 +127,12 @@ impl Log {
         self.messages
             .segments
             .push_back(Segment::new(self.messages.next, file));
-        self.look_at(last);
+        self.review_segment(last);
     }
 
     /// Schedules the removal or compaction of a segment that has lost a message or was closed, as
     /// appropriate.
-    pub(crate) fn look_at(&mut self, index: usize) {
+    pub(crate) fn review_segment(&mut self, index: usize) {
         let segment = &self.messages.segments[index];
         let is_empty = segment.alive() == 0;
         let is_closed = index + 1 < self.messages.segments.len();
@@ -142,7 +142,9 @@ impl Log {
                 files.index.forget(&mut self.messages.segments[index]);
             }
             Some(files) if is_closed => {
-                files.compactor.look_at(segment, self.segment_bytes_max);
+                files
+                    .compactor
+                    .review_segment(segment, self.segment_bytes_max);
                 if segment.in_files.messages > 0 {
                     files.index.recount(&mut self.messages.segments[index]);
                 }

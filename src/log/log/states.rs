@@ -42,7 +42,7 @@ impl Log {
         let segment = self.open_segment(0);
         let number = segment.number();
         let closed = segment.append_record(record);
-        self.note_closed(number, closed);
+        self.cache_closed_piece(number, closed);
         if let Some(files) = &mut self.files {
             files.states.note(record, number);
             files.checkpoints.note_state(record);

@@ -6,7 +6,7 @@ use super::Log;
 use crate::format::changes::Change;
 use crate::format::checkpoint::{Checkpoint, SavedState};
 use crate::tap::{
-    Chunk, Cut, ERASED_STATE, Tap, TapRefusal, TapRequest, TapState, add_range, is_tapped,
+    Chunk, Cut, ERASED_STATE, Tap, TapError, TapRequest, TapState, add_range, is_tapped,
 };
 use crate::{Lookup, Sequence};
 use trunkline_base::budget::price;
@@ -46,7 +46,7 @@ impl Log {
     }
 
     /// Records an erasure for the archive. It survives restarts and leader changes.
-    pub fn note_erasure(&mut self, sequence: Sequence) {
+    pub fn record_erasure(&mut self, sequence: Sequence) {
         match self.states().contains_key(ERASED_STATE) {
             _ if self.files.is_none() => {}
             true => self.change_state(ERASED_STATE, &sequence.to_le_bytes()),
@@ -58,10 +58,10 @@ impl Log {
     ///
     /// # Errors
     /// Fails if the request cannot be served now. The tap then keeps its recorded changes.
-    pub fn answer_tap(&mut self, request: TapRequest, time: u64) -> Result<Chunk, TapRefusal> {
+    pub fn answer_tap(&mut self, request: TapRequest, time: u64) -> Result<Chunk, TapError> {
         let mut tap = match request {
             TapRequest::Attach => Box::default(),
-            _ => self.tap.take().ok_or(TapRefusal::Detached)?,
+            _ => self.tap.take().ok_or(TapError::Detached)?,
         };
         let answer = self.answer_with(&mut tap, request, time);
         self.tap = Some(tap);
@@ -92,7 +92,7 @@ impl Log {
         tap: &mut Tap,
         request: TapRequest,
         time: u64,
-    ) -> Result<Chunk, TapRefusal> {
+    ) -> Result<Chunk, TapError> {
         let next = if self.files.is_some() {
             self.messages.next
         } else {
@@ -115,7 +115,7 @@ impl Log {
                     .replication()
                     .is_none_or(|own| own.is_committed(tap.cut_at));
                 let is_safe = is_committed && self.durable() >= tap.cut_at;
-                return is_safe.then(Chunk::default).ok_or(TapRefusal::Wait);
+                return is_safe.then(Chunk::default).ok_or(TapError::Wait);
             }
             TapRequest::Stored { archived, erasures } => {
                 tap.archived = archived;
@@ -171,7 +171,7 @@ impl Log {
         from: Sequence,
         end: Sequence,
         bytes: usize,
-    ) -> Result<Chunk, TapRefusal> {
+    ) -> Result<Chunk, TapError> {
         let mut chunk = Chunk {
             next: from,
             ..Chunk::default()
@@ -189,9 +189,9 @@ impl Log {
                     }
                     return Some(chunk)
                         .filter(|it| it.next > from)
-                        .ok_or(TapRefusal::Wait);
+                        .ok_or(TapError::Wait);
                 }
-                Lookup::Damaged | Lookup::Gone => return Err(TapRefusal::Damaged(sequence)),
+                Lookup::Damaged | Lookup::Gone => return Err(TapError::Damaged(sequence)),
             }
             let likely = usize::try_from(end - sequence)
                 .unwrap_or(bytes)
@@ -282,9 +282,9 @@ impl Chunk {
     }
 
     #[inline]
-    fn add(&mut self, message: Option<Change<'_>>, sequence: Sequence) -> Result<(), TapRefusal> {
+    fn add(&mut self, message: Option<Change<'_>>, sequence: Sequence) -> Result<(), TapError> {
         message
-            .ok_or(TapRefusal::Damaged(sequence))?
+            .ok_or(TapError::Damaged(sequence))?
             .write(&mut self.messages);
         add_range(&mut self.present, sequence, sequence);
         self.next = sequence + 1;

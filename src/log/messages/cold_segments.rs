@@ -23,7 +23,7 @@
 use super::Messages;
 use super::cold::{ColdSubject, Search};
 use super::segment::{Entry, Segment};
-use super::subjects::{SubjectId, SubjectState, Unknown};
+use super::subjects::{SubjectEnd, SubjectId, SubjectState};
 use super::wanted::Waiting;
 use crate::Sequence;
 use std::ops::Range;
@@ -31,10 +31,10 @@ use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
 
 /// A segment with more subjects than this becomes cold, provided that the log averages
-/// `MESSAGES_A_SUBJECT` messages per subject. With fewer, the rows of all segments take less memory
-/// than the subjects themselves.
+/// `MESSAGES_PER_SUBJECT` messages per subject. With fewer, the rows of all segments take less
+/// memory than the subjects themselves.
 const ROWS_MAX: usize = 256;
-const MESSAGES_A_SUBJECT: u64 = 4;
+const MESSAGES_PER_SUBJECT: u64 = 4;
 
 /// The placeholder subject for messages whose records and index are both damaged.
 const DAMAGED_SUBJECT: &[u8] = b"$damaged";
@@ -42,7 +42,7 @@ const DAMAGED_SUBJECT: &[u8] = b"$damaged";
 impl Messages {
     /// Whether a closed segment with `rows` subjects should be cold.
     pub(crate) fn are_too_many_rows(&self, rows: usize) -> bool {
-        rows > ROWS_MAX && self.count >= MESSAGES_A_SUBJECT * self.subjects.len() as u64
+        rows > ROWS_MAX && self.count >= MESSAGES_PER_SUBJECT * self.subjects.len() as u64
     }
 
     /// Makes a closed segment cold. Its entries must be in memory, and `subjects` are its rows.
@@ -75,7 +75,7 @@ impl Messages {
         for segment in self.segments.from(from).filter(|it| it.alive() > 0) {
             subject.first.set(Search::At(from.max(segment.base)));
             if let Some(first) =
-                self.nearest_in(segment, subject, from..self.next, Unknown::First)?
+                self.nearest_in(segment, subject, from..self.next, SubjectEnd::First)?
             {
                 subject.first.set(Search::Found(first));
                 return Ok(first);
@@ -96,7 +96,7 @@ impl Messages {
             .segments
             .range(self.segments.nearest(first).min(end)..end);
         for segment in segments.rev().filter(|it| it.is_cold()) {
-            if let Some(found) = self.nearest_in(segment, subject, 0..before, Unknown::Last)? {
+            if let Some(found) = self.nearest_in(segment, subject, 0..before, SubjectEnd::Last)? {
                 subject.before_last.set(Search::Found(found));
                 return Ok(Some(found));
             }
@@ -112,7 +112,7 @@ impl Messages {
         segment: &Segment,
         subject: &ColdSubject,
         range: Range<Sequence>,
-        end: Unknown,
+        end: SubjectEnd,
     ) -> Result<Option<Sequence>, Waiting> {
         self.meter.count(price::LOOK_UP);
         if let Some(rows) = segment.rows() {
@@ -120,7 +120,7 @@ impl Messages {
         }
         if segment.is_evicted() {
             let mut all = segment.postings_of(subject.number, range);
-            let found = if end == Unknown::First {
+            let found = if end == SubjectEnd::First {
                 all.next()
             } else {
                 all.next_back()
@@ -128,7 +128,7 @@ impl Messages {
             let found = found
                 .transpose()
                 .map_err(|it| self.await_postings(segment, it))?;
-            segment.note_use();
+            segment.mark_used();
             return Ok(found);
         }
 
@@ -138,11 +138,11 @@ impl Messages {
             entry.subject() == subject.id
         };
         let found = match end {
-            Unknown::First => segment.from(range.start).find(is_its),
-            Unknown::Last => segment.before(range.end).find(is_its),
+            SubjectEnd::First => segment.from(range.start).find(is_its),
+            SubjectEnd::Last => segment.before(range.end).find(is_its),
         };
-        self.meter.count(visits / super::search::VISITS_A_STEP);
-        segment.note_use();
+        self.meter.count(visits / super::search::VISITS_PER_STEP);
+        segment.mark_used();
         Ok(found.map(|(sequence, _)| sequence))
     }
 
@@ -191,10 +191,11 @@ impl Messages {
             && !self.segments[index].is_evicted()
         {
             let mut visits = 0;
-            let next = self.segments[index].neighbour(id, Unknown::First, gone.last, &mut visits);
+            let next =
+                self.segments[index].neighbour(id, SubjectEnd::First, gone.last, &mut visits);
             let later = self.segments.get(index + 1).map_or(self.next, |it| it.base);
             first = next.map_or(Search::At(later), Search::Found);
-            self.meter.count(visits / super::search::VISITS_A_STEP);
+            self.meter.count(visits / super::search::VISITS_PER_STEP);
         }
         state.first = match (state.count, first) {
             (0 | 1, _) => state.last,
@@ -219,8 +220,8 @@ impl Messages {
         let found = earlier
             .take_while(|it| cold.is_none_or(|cold| it.base > cold))
             .filter(|it| !it.is_cold())
-            .find_map(|it| it.neighbour(id, Unknown::Last, gone, &mut visits));
-        self.meter.count(visits / super::search::VISITS_A_STEP);
+            .find_map(|it| it.neighbour(id, SubjectEnd::Last, gone, &mut visits));
+        self.meter.count(visits / super::search::VISITS_PER_STEP);
         found
             .or(cold)
             .expect("a subject has the messages that it counts")
@@ -231,8 +232,8 @@ impl Messages {
         let index = self.segments.nearest(from);
         let mut visits = 0;
         let mut later = self.segments.range_mut(index..).filter(|it| !it.is_cold());
-        let found = later.find_map(|it| it.neighbour(id, Unknown::First, from - 1, &mut visits));
-        self.meter.count(visits / super::search::VISITS_A_STEP);
+        let found = later.find_map(|it| it.neighbour(id, SubjectEnd::First, from - 1, &mut visits));
+        self.meter.count(visits / super::search::VISITS_PER_STEP);
         found.expect("a subject has the messages that it counts")
     }
 

@@ -47,14 +47,14 @@ struct Piece {
     bytes: Bytes,
     /// Bytes of removed messages in the chunk.
     removed: usize,
-    need: Cell<Need>,
+    need: Cell<Usage>,
     /// `Some` if the chunk was read for a replay, and `Some(true)` once a cursor has entered it.
     is_entered: Cell<Option<bool>>,
 }
 
 /// Why a chunk is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum ReadOrigin {
     /// A reader is waiting for a message at a random position.
     Random,
     /// An apparently sequential reader is waiting.
@@ -80,7 +80,7 @@ impl<'a> Window<'a> {
 
 /// How a chunk was used since the cache last visited it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum Usage {
     Unused,
     /// The chunk was written, or a record was read from it.
     Used,
@@ -175,7 +175,7 @@ impl Content {
             return self.tail().get(offset, size);
         }
         let piece = &self.pieces[self.piece_at(offset)?];
-        piece.need.set(Need::Used);
+        piece.need.set(Usage::Used);
         piece.window().get(offset, size)
     }
 
@@ -196,8 +196,8 @@ impl Content {
         let piece = &self.pieces[self.piece_at(offset)?];
         let was_entered = piece.is_entered.get();
         piece.is_entered.set(was_entered.map(|_| true));
-        if !is_again || piece.need.get() == Need::Awaited {
-            piece.need.set(Need::Used);
+        if !is_again || piece.need.get() == Usage::Awaited {
+            piece.need.set(Usage::Used);
         }
         Some((piece.window(), was_entered == Some(false)))
     }
@@ -208,7 +208,7 @@ impl Content {
         let before = &self.pieces[self.piece_at(start)?.checked_sub(1)?];
         let is_near = ((start - before.end) as usize) < PIECE_BYTES / 4;
         (is_near && before.is_entered.get() == Some(true)).then(|| {
-            before.need.set(Need::Unused);
+            before.need.set(Usage::Unused);
             before.start..before.end
         })
     }
@@ -299,14 +299,14 @@ impl Content {
     }
 
     /// Adds a chunk that was read. It must not overlap any other.
-    pub(crate) fn insert(&mut self, start: u32, bytes: Bytes, origin: Origin) {
+    pub(crate) fn insert(&mut self, start: u32, bytes: Bytes, origin: ReadOrigin) {
         let index = self.pieces.partition_point(|piece| piece.start < start);
         let end = start + length(bytes.len());
         let piece = Piece::new(start..end, bytes, 0);
-        if origin != Origin::Ahead {
-            piece.need.set(Need::Awaited);
+        if origin != ReadOrigin::Ahead {
+            piece.need.set(Usage::Awaited);
         }
-        (piece.is_entered).set((origin != Origin::Random).then_some(false));
+        (piece.is_entered).set((origin != ReadOrigin::Random).then_some(false));
         self.pieces.insert(index, piece);
     }
 
@@ -332,10 +332,10 @@ impl Content {
         };
         let need = &self.pieces[index].need;
         match (need.get(), shortage) {
-            (Need::Awaited, Shortage::Bytes(_)) => {}
-            (Need::Awaited, Shortage::None) => need.set(Need::Used),
-            (Need::Used, _) => need.set(Need::Unused),
-            (Need::Unused, _) => {
+            (Usage::Awaited, Shortage::Bytes(_)) => {}
+            (Usage::Awaited, Shortage::None) => need.set(Usage::Used),
+            (Usage::Used, _) => need.set(Usage::Unused),
+            (Usage::Unused, _) => {
                 self.pieces.remove(index);
                 if self.pieces.is_empty() {
                     self.pieces = Vec::new();
@@ -369,7 +369,7 @@ impl Content {
     pub(crate) fn close_early(&mut self) -> Option<Range<u32>> {
         self.set_tail_capacity(self.tail.len());
         let range = self.close()?;
-        self.pieces.last()?.need.set(Need::Unused);
+        self.pieces.last()?.need.set(Usage::Unused);
         Some(range)
     }
 
@@ -403,7 +403,7 @@ impl Piece {
             end: range.end,
             bytes,
             removed,
-            need: Cell::new(Need::Used),
+            need: Cell::new(Usage::Used),
             is_entered: Cell::new(None),
         }
     }

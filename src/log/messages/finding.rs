@@ -7,7 +7,7 @@
 
 use super::Messages;
 use super::filter::Filter;
-use super::search::{Count, Matches, VISITS_A_STEP, Verdicts};
+use super::search::{Count, MatchCache, Matches, VISITS_PER_STEP};
 use super::segment::{Segment, Summary};
 use super::subjects::{SubjectId, SubjectState};
 use super::wanted::Waiting;
@@ -59,7 +59,7 @@ impl Side {
 
 /// A query on an evicted segment.
 #[derive(Clone, Copy, Debug)]
-enum Question {
+enum SummaryQuery {
     /// Only the nearest message at or after this sequence.
     Next(Sequence),
     From(Sequence),
@@ -72,18 +72,20 @@ impl Messages {
     fn ask(
         &self,
         (segment, summary): (&Segment, &Summary),
-        question: Question,
+        question: SummaryQuery,
         matches: &mut Matches<'_>,
     ) -> Result<Option<Side>, Waiting> {
         if !segment.is_cold() {
             return Ok(match question {
-                Question::Next(from) | Question::From(from) => Side::after(summary, from, matches),
-                Question::Before(before) => Side::before(summary, before, matches),
+                SummaryQuery::Next(from) | SummaryQuery::From(from) => {
+                    Side::after(summary, from, matches)
+                }
+                SummaryQuery::Before(before) => Side::before(summary, before, matches),
             });
         }
         let range: Range<Sequence> = match question {
-            Question::Next(from) | Question::From(from) => from..self.next,
-            Question::Before(before) => 0..before,
+            SummaryQuery::Next(from) | SummaryQuery::From(from) => from..self.next,
+            SummaryQuery::Before(before) => 0..before,
         };
         if matches.is_all() {
             let count = segment.count_from(range.start) - segment.count_from(range.end);
@@ -100,7 +102,7 @@ impl Messages {
         let mut waiting = None;
         let subjects = ids.iter().filter_map(|id| self.cold.get(*id));
         for subject in subjects.filter(|it| it.last >= range.start.max(segment.base)) {
-            let most = if let Question::Next(_) = question {
+            let most = if let SummaryQuery::Next(_) = question {
                 1
             } else {
                 usize::MAX
@@ -111,16 +113,16 @@ impl Messages {
             {
                 match (found, question) {
                     (Err(missing), _) => waiting = Some(self.await_postings(segment, missing)),
-                    (Ok(at), Question::Before(_)) => side.nearest = side.nearest.max(Some(at)),
+                    (Ok(at), SummaryQuery::Before(_)) => side.nearest = side.nearest.max(Some(at)),
                     (Ok(at), _) => side.nearest = Some(side.nearest.map_or(at, |it| it.min(at))),
                 }
                 side.count += 1;
             }
         }
         let visits = usize::try_from(side.count).unwrap_or(usize::MAX);
-        self.meter.count(visits / VISITS_A_STEP);
+        self.meter.count(visits / VISITS_PER_STEP);
         waiting.map_or(Ok(()), Err)?;
-        segment.note_use();
+        segment.mark_used();
         Ok(Some(side))
     }
 
@@ -151,7 +153,7 @@ impl Messages {
         let mut matches = Matches::new(&self.subjects, filter, &self.meter);
         for (passed, segment) in self.segments_from(from).enumerate() {
             if let Some(summary) = segment.evicted() {
-                let side = self.ask((segment, summary), Question::Next(from), &mut matches);
+                let side = self.ask((segment, summary), SummaryQuery::Next(from), &mut matches);
                 match side.map(|side| side.map(|it| it.nearest)) {
                     Ok(Some(Some(sequence))) => return Found::Message(sequence),
                     Ok(Some(None)) => continue,
@@ -212,7 +214,11 @@ impl Messages {
                 continue;
             };
             if let Some(summary) = segment.evicted() {
-                match self.ask((segment, summary), Question::Before(start), &mut matches) {
+                match self.ask(
+                    (segment, summary),
+                    SummaryQuery::Before(start),
+                    &mut matches,
+                ) {
                     Ok(Some(side)) if side.count < *count => {
                         *before = first;
                         *count -= side.count;
@@ -262,7 +268,7 @@ impl Messages {
             count.next = from.max(segment.base);
             if let Some(summary) = segment.evicted() {
                 if let Some(side) = self
-                    .ask((segment, summary), Question::From(from), &mut matches)
+                    .ask((segment, summary), SummaryQuery::From(from), &mut matches)
                     .ok()?
                 {
                     count.found += side.count;
@@ -280,7 +286,7 @@ impl Messages {
                     count.next = sequence;
                     count
                         .verdicts
-                        .get_or_insert_with(|| Verdicts::before(self.next));
+                        .get_or_insert_with(|| MatchCache::before(self.next));
                     return None;
                 }
                 count.found += u64::from(match &mut count.verdicts {
@@ -299,7 +305,7 @@ impl Messages {
             let start = self.segments.nearest(from);
             let alive = self.segments.iter().skip(start + 1).map(Segment::alive);
             let in_first = self.segments[start].count_from(from);
-            self.meter.count(in_first / VISITS_A_STEP);
+            self.meter.count(in_first / VISITS_PER_STEP);
             return Some((in_first + alive.sum::<usize>()) as u64);
         }
         let mut subjects = Vec::new();

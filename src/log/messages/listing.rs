@@ -19,7 +19,7 @@ const VISIT: usize = price::SLICE / SUBJECTS_SLICE as usize;
 /// Number of nodes sampled to estimate the share of matching subjects.
 const SAMPLES: u32 = 128;
 /// A scan is used if at least one in this many subjects matches.
-const SCANNED_A_MATCH: usize = 8;
+const SCANNED_PER_MATCH: usize = 8;
 
 /// A cursor for [`Messages::subjects`]. The default value starts at the beginning.
 #[derive(Clone, Debug, Default)]
@@ -92,7 +92,7 @@ impl Messages {
             compared += 1;
             matched += usize::from(matches.includes(id));
         }
-        matched > 0 && matched * SCANNED_A_MATCH >= compared
+        matched > 0 && matched * SCANNED_PER_MATCH >= compared
     }
 
     fn scan_subjects(&self, filter: &Filter, from: &mut u32, found: &mut Vec<SubjectId>) -> bool {

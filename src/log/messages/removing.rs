@@ -3,10 +3,10 @@
 //! The cost of removing a whole segment is proportional to its subjects, not its messages.
 
 use super::Messages;
-use super::search::VISITS_A_STEP;
+use super::search::VISITS_PER_STEP;
 use super::segment::Segment;
 use super::segments::Segments;
-use super::subjects::{SubjectId, SubjectState, Subjects, Unknown};
+use super::subjects::{SubjectEnd, SubjectId, SubjectState, Subjects};
 use crate::{Removed, Sequence};
 use trunkline_base::budget::price;
 
@@ -87,7 +87,7 @@ impl Messages {
         let alive = segment.alive();
         let bytes = segment.counted_bytes(storage);
         let mut next = first;
-        while let Some((id, gone)) = self.segments[index].remove_alike(next, last) {
+        while let Some((id, gone)) = self.segments[index].remove_same_subject_run(next, last) {
             let end = match gone.count {
                 _ if self.cold.get(id).is_some() => {
                     self.remove_of_cold_subject(index, id, gone);
@@ -97,8 +97,8 @@ impl Messages {
                 _ => self.subjects.remove_many(id, gone),
             };
             match end {
-                Some(Unknown::First) => self.find_end(id, Unknown::First, gone.last),
-                Some(Unknown::Last) => self.find_end(id, Unknown::Last, gone.first),
+                Some(SubjectEnd::First) => self.find_end(id, SubjectEnd::First, gone.last),
+                Some(SubjectEnd::Last) => self.find_end(id, SubjectEnd::Last, gone.first),
                 None => {}
             }
             next = gone.last + 1;
@@ -143,7 +143,7 @@ impl Messages {
         }
         let segment = &mut self.segments[index];
         let subjects = segment.subjects();
-        self.meter.count(segment.alive() / VISITS_A_STEP);
+        self.meter.count(segment.alive() / VISITS_PER_STEP);
         if subjects.len() > SUBJECTS_MAX {
             segment.has_many_subjects = true;
             return false;
@@ -162,8 +162,8 @@ impl Messages {
                 continue;
             }
             match self.subjects.remove_many(id, gone) {
-                Some(Unknown::First) => self.find_end(id, Unknown::First, end - 1),
-                Some(Unknown::Last) => self.find_end(id, Unknown::Last, base),
+                Some(SubjectEnd::First) => self.find_end(id, SubjectEnd::First, end - 1),
+                Some(SubjectEnd::Last) => self.find_end(id, SubjectEnd::Last, base),
                 None => {}
             }
         }
@@ -185,7 +185,7 @@ impl Messages {
 
     /// Finds a subject's new first message after `gone`, or its new last one before it. The subject
     /// must have no cold messages.
-    fn find_end(&mut self, id: SubjectId, end: Unknown, gone: Sequence) {
+    fn find_end(&mut self, id: SubjectId, end: SubjectEnd, gone: Sequence) {
         let mut visits = 0;
         let index = self.segments.nearest(gone);
         let search = |segment: &mut Segment| {
@@ -196,11 +196,11 @@ impl Messages {
             }
         };
         let found = match end {
-            Unknown::First => self.segments.range_mut(index..).find_map(search),
-            Unknown::Last => self.segments.range_mut(..=index).rev().find_map(search),
+            SubjectEnd::First => self.segments.range_mut(index..).find_map(search),
+            SubjectEnd::Last => self.segments.range_mut(..=index).rev().find_map(search),
         };
         let sequence = found.expect("a subject has the messages that it counts");
-        self.meter.count(visits / VISITS_A_STEP);
+        self.meter.count(visits / VISITS_PER_STEP);
         self.subjects.found(id, end, sequence);
     }
 }

@@ -18,13 +18,13 @@ pub struct Count {
     pub(crate) next: Sequence,
     pub(crate) found: u64,
     /// `None` in the first slice, since most counts need only one.
-    pub(super) verdicts: Option<Box<Verdicts>>,
+    pub(super) verdicts: Option<Box<MatchCache>>,
 }
 
 /// A cache of which subjects match the filter of a long count or read, so that each name is
 /// compared once rather than per message.
 #[derive(Debug)]
-pub struct Verdicts {
+pub struct MatchCache {
     /// The results are valid for messages before this sequence. A later message may have a new
     /// subject that reuses a removed subject's id.
     end: Sequence,
@@ -35,11 +35,11 @@ pub struct Verdicts {
 /// Limits the cache to 64 KiB. Subjects with higher ids are compared every time.
 const VERDICTS_MAX: usize = 1 << 18;
 
-impl Verdicts {
+impl MatchCache {
     /// `end` is the sequence of the log's next message.
-    pub fn before(end: Sequence) -> Box<Verdicts> {
+    pub fn before(end: Sequence) -> Box<MatchCache> {
         let bits = Vec::new();
-        Box::new(Verdicts { end, bits })
+        Box::new(MatchCache { end, bits })
     }
 
     /// Whether the cached results are valid for the message `sequence`.
@@ -126,14 +126,14 @@ const NARROW_MAX: usize = 32;
 const LOOK_UP_WORK: usize = 16;
 
 /// Number of messages that a search visits per budget step.
-pub(crate) const VISITS_A_STEP: usize = 4;
+pub(crate) const VISITS_PER_STEP: usize = 4;
 
 /// The cost of comparing a name with one pattern, on top of the name's length. A cached result
 /// costs 1.
 pub(super) const NAME_WORK: usize = 16;
 
 /// The work of one slice.
-pub(super) const SLICE_WORK: usize = price::SLICE * VISITS_A_STEP;
+pub(super) const SLICE_WORK: usize = price::SLICE * VISITS_PER_STEP;
 
 impl<'a> Matches<'a> {
     pub(crate) fn new(subjects: &'a Subjects, filter: &'a Filter, meter: &'a Meter) -> Matches<'a> {
@@ -212,7 +212,7 @@ impl<'a> Matches<'a> {
     #[inline]
     pub(super) fn includes_by(
         &mut self,
-        verdicts: &mut Verdicts,
+        verdicts: &mut MatchCache,
         sequence: Sequence,
         id: SubjectId,
     ) -> bool {
@@ -258,7 +258,7 @@ impl<'a> Matches<'a> {
         let mut found = Vec::new();
         self.few = matching(self.subjects, self.filter, &mut visits, &mut found).then_some(found);
         self.compared = NAMES_BEFORE_TRIE;
-        self.work += (NAMES_BEFORE_TRIE - visits) * price::NODE * VISITS_A_STEP;
+        self.work += (NAMES_BEFORE_TRIE - visits) * price::NODE * VISITS_PER_STEP;
     }
 }
 
@@ -282,6 +282,6 @@ pub(crate) fn matching(
 
 impl Drop for Matches<'_> {
     fn drop(&mut self) {
-        self.meter.count(self.work / VISITS_A_STEP);
+        self.meter.count(self.work / VISITS_PER_STEP);
     }
 }

@@ -5,7 +5,7 @@
 
 use super::Messages;
 use super::filter::Filter;
-use super::search::{NAME_WORK, SLICE_WORK, VISITS_A_STEP, Verdicts};
+use super::search::{MatchCache, NAME_WORK, SLICE_WORK, VISITS_PER_STEP};
 use super::subjects::SubjectId;
 use crate::Sequence;
 use std::ops::RangeInclusive;
@@ -19,7 +19,7 @@ pub(crate) struct Sieve<'a> {
     /// A small cache of subjects and whether they match.
     known: [(SubjectId, bool); KNOWN],
     /// A cache that the caller keeps from one range to the next.
-    pub(crate) verdicts: Option<&'a mut Verdicts>,
+    pub(crate) verdicts: Option<&'a mut MatchCache>,
     name: Vec<u8>,
     /// The work so far, in message visits.
     work: usize,
@@ -31,7 +31,7 @@ const KNOWN: usize = 16;
 
 /// Number of consecutive mismatches after which a search is cheaper, because it asks the trie for
 /// the few matches.
-const IN_VAIN_MAX: usize = 512;
+const MISMATCHES_MAX: usize = 512;
 
 impl<'a> Sieve<'a> {
     /// Creates a sieve, and returns the range of sequences outside which no message matches.
@@ -61,7 +61,7 @@ impl<'a> Sieve<'a> {
     /// Whether the sieve has used up a slice, or should leave the next match to a search.
     #[inline]
     pub(crate) fn is_over(&self) -> bool {
-        self.work > SLICE_WORK || self.in_vain >= IN_VAIN_MAX
+        self.work > SLICE_WORK || self.in_vain >= MISMATCHES_MAX
     }
 
     /// Whether a message's subject matches. `in_record` returns the subject's name, if it is at
@@ -107,8 +107,10 @@ impl<'a> Sieve<'a> {
 
     #[inline]
     fn count(&mut self, work: usize) {
-        let paid = self.work / VISITS_A_STEP;
+        let paid = self.work / VISITS_PER_STEP;
         self.work += work;
-        self.messages.meter.count(self.work / VISITS_A_STEP - paid);
+        self.messages
+            .meter
+            .count(self.work / VISITS_PER_STEP - paid);
     }
 }

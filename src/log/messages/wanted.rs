@@ -83,7 +83,7 @@ impl Messages {
         if subject.last == sequence && subject.count > 1 {
             self.before_last(subject)?;
         }
-        segment.note_use();
+        segment.mark_used();
         Ok(())
     }
 
@@ -125,7 +125,7 @@ impl Messages {
         if segment.is_evicted() {
             _ = self.await_part(segment, Part::Whole);
         } else {
-            segment.note_use()
+            segment.mark_used()
         }
         !segment.is_evicted()
     }

@@ -4,7 +4,7 @@ use crate::Sequence;
 use crate::files::holes::{Hole, HoleContent, ShortSegment};
 use crate::format::file_op::FileNumber;
 use crate::format::head::Previous;
-use crate::recovery::suspect_states::Casualty;
+use crate::recovery::suspect_states::DamagedKind;
 use crate::report::Report;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use std::ops::Range;
 #[derive(Debug, Default)]
 pub(crate) struct FoundHoles {
     /// Each hole, with the most serious kind of record that it may have held.
-    all: Vec<(Hole, Casualty)>,
+    all: Vec<(Hole, DamagedKind)>,
     /// Number of holes whose sequences are known. The rest come after the last intact message or
     /// commit.
     closed: usize,
@@ -40,7 +40,7 @@ impl FoundHoles {
         short.retain(|it| !it.is_missing || report.missing.contains(&it.file));
         short
     }
-    pub(crate) fn add(&mut self, file: FileNumber, place: Range<u32>, casualty: Casualty) {
+    pub(crate) fn add(&mut self, file: FileNumber, place: Range<u32>, casualty: DamagedKind) {
         match self.all[self.closed..].last_mut() {
             _ if place.is_empty() => {}
             Some((hole, gravest)) if hole.file == file => {
@@ -83,10 +83,10 @@ impl FoundHoles {
         let holes = self.all.into_iter().filter(|(hole, _)| !is_erasure(hole));
         let holes = holes.map(|(mut hole, casualty)| {
             let is_harmless = match casualty {
-                Casualty::Messages => true,
+                DamagedKind::Messages => true,
                 // A later value may have replaced the record.
-                Casualty::State => report.doubts.is_empty(),
-                Casualty::Unknown => false,
+                DamagedKind::State => report.doubts.is_empty(),
+                DamagedKind::Unknown => false,
             };
             if !is_harmless {
                 hole.content = HoleContent::Unknown;

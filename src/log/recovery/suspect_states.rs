@@ -27,7 +27,7 @@ pub(crate) struct SuspectStates {
 
 /// The most serious kind of record that damaged bytes may have held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Casualty {
+pub(crate) enum DamagedKind {
     /// Messages and commits.
     Messages,
     /// A state record with a recognisable name.
@@ -72,28 +72,29 @@ impl SuspectStates {
         mut bytes: &[u8],
         salt: Salt,
         place: FileOffset,
-    ) -> Casualty {
+    ) -> DamagedKind {
         let (file, mut offset) = place;
-        let mut casualty = Casualty::Messages;
+        let mut casualty = DamagedKind::Messages;
         while !bytes.is_empty() {
-            let mended = record::mended(bytes, salt, offset);
-            let Some(found) = mended.as_deref().or_else(|| record::first(bytes)) else {
+            let error_corrected = record::error_corrected(bytes, salt, offset);
+            let Some(found) = error_corrected.as_deref().or_else(|| record::first(bytes)) else {
                 self.gaps.push(place);
-                return Casualty::Unknown;
+                return DamagedKind::Unknown;
             };
             if !record::is_without_state(found) {
                 let name = record::parse(found).and_then(|record| record.state_name());
-                let is_sure = |name: &&[u8]| mended.is_some() || self.places.contains_key(*name);
+                let is_sure =
+                    |name: &&[u8]| error_corrected.is_some() || self.places.contains_key(*name);
                 if let Some(name) = name.filter(is_sure) {
                     self.hit.insert(name.into(), FileNumber(file));
                 }
-                if mended.is_none() {
+                if error_corrected.is_none() {
                     self.gaps.push(place);
-                    return Casualty::Unknown;
+                    return DamagedKind::Unknown;
                 }
-                casualty = casualty.max(Casualty::State);
+                casualty = casualty.max(DamagedKind::State);
             } else if record::is_removal(found) {
-                casualty = Casualty::Unknown;
+                casualty = DamagedKind::Unknown;
             }
             bytes = bytes.get(found.len()..).unwrap_or_default();
             offset += length(found.len());

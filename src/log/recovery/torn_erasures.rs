@@ -60,7 +60,7 @@ impl TornErasures {
     }
 
     /// Registers a batch's request to erase these messages.
-    pub(crate) fn note_order(&mut self, range: &RangeInclusive<Sequence>) {
+    pub(crate) fn record_erase_request(&mut self, range: &RangeInclusive<Sequence>) {
         let first = self
             .0
             .partition_point(|it| it.sequences.end <= *range.start());

@@ -162,7 +162,7 @@ impl Run {
     }
 
     /// Submits the log's file operations to the disk.
-    pub fn give_orders(&mut self) {
+    pub fn submit_file_ops(&mut self) {
         let mut orders = Vec::new();
         self.log.take_orders(&mut orders);
         if self.takes_checkpoints {
@@ -212,9 +212,9 @@ impl Run {
     }
 
     pub fn settle(&mut self) {
-        self.give_orders();
+        self.submit_file_ops();
         while self.one_result() {
-            self.give_orders();
+            self.submit_file_ops();
         }
     }
 
@@ -237,7 +237,7 @@ impl Run {
             if self.log.files().is_unreadable(sequence) {
                 self.log.retry();
             }
-            self.give_orders();
+            self.submit_file_ops();
             self.one_result();
         }
         panic!("message {sequence} never comes");
@@ -408,7 +408,7 @@ impl Run {
     pub fn work(&mut self) {
         match self.rng.below(16) {
             0..3 => self.log.flush(),
-            3..7 => self.give_orders(),
+            3..7 => self.submit_file_ops(),
             7 => self.log.retry(),
             8 => {
                 if let Some(name) = self.log.upkeep().outdated_state() {
@@ -458,7 +458,7 @@ impl Run {
     }
 }
 
-pub fn write_memo(place: &mut MemoPlace, out: &mut Vec<u8>) {
+pub fn write_memo(place: &mut MemoCursor, out: &mut Vec<u8>) {
     if place.section < 2 {
         out.push(place.section);
         place.section += 1;

@@ -37,7 +37,7 @@ fn crash_at_random(takes_checkpoints: bool) -> u32 {
                 1 if takes_checkpoints && seed % 4 == 1 => run.log.upkeep().mark_end(),
                 0..15 => run.change(removals),
                 15..18 => run.log.flush(),
-                18..22 => run.give_orders(),
+                18..22 => run.submit_file_ops(),
                 22..27 => {
                     run.one_result();
                 }
@@ -94,7 +94,7 @@ fn batches_behind_a_sync_in_flight_outlive_the_process() {
                 0..10 => run.change(8),
                 10..22 => {
                     run.log.flush();
-                    run.give_orders();
+                    run.submit_file_ops();
                 }
                 22..37 => drop(run.one_result()),
                 37 => run.log.retry(),
@@ -226,7 +226,7 @@ fn a_lying_disk_causes_no_wrong_message() {
                 run.change(4);
                 if run.rng.below(5) == 0 {
                     run.log.flush();
-                    run.give_orders();
+                    run.submit_file_ops();
                 }
                 run.one_result();
             }
@@ -299,7 +299,7 @@ fn a_read_that_fails_is_tried_again() {
     }
     assert_eq!(run.log.get(1), Lookup::Reading);
     assert!(run.log.files().is_unreadable(1) && run.log.wants_retry());
-    run.give_orders();
+    run.submit_file_ops();
     assert!(!run.disk.is_busy(), "the log rests");
     run.log.retry();
     assert!(run.message(1).is_some() && run.log.damage().is_none());
@@ -313,7 +313,7 @@ fn a_segment_that_was_never_written_stays_open() {
     run.write_batch(&mut [0; 3]);
     run.skip_far();
     run.log.flush();
-    run.give_orders();
+    run.submit_file_ops();
     run.disk.failures = 1;
     while run.one_result() {}
     run.disk.failures = 0;
@@ -418,7 +418,7 @@ fn a_deleted_stream_is_gone_when_it_says_so() {
             run.change(4);
             if run.rng.below(5) == 0 {
                 run.log.flush();
-                run.give_orders();
+                run.submit_file_ops();
             }
             if run.rng.below(3) == 0 {
                 run.one_result();
@@ -426,7 +426,7 @@ fn a_deleted_stream_is_gone_when_it_says_so() {
         }
         run.log.delete();
         while run.log.durable() < run.log.end() {
-            run.give_orders();
+            run.submit_file_ops();
             if !run.one_result() {
                 run.log.retry();
             }

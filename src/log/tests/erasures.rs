@@ -23,7 +23,7 @@ fn an_erasure_is_done_whenever_the_server_is_killed() {
             run.remove(1);
             run.log.flush();
             for _ in 0..results {
-                run.give_orders();
+                run.submit_file_ops();
                 run.one_result();
             }
             run.disk.kill();

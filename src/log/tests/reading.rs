@@ -46,7 +46,7 @@ fn little_is_read_at_random_places() {
 fn a_lent_buffer_is_cached_without_a_copy() {
     let mut run = on_disk();
     assert!(matches!(run.log.get(900), Lookup::Reading));
-    run.give_orders();
+    run.submit_file_ops();
     let (ticket, read) = run.disk.work().expect("a read is ordered");
     let lent = Bytes::from_owner(read.expect("it succeeds").to_vec());
     run.log.completed(ticket, Ok(lent.clone()));

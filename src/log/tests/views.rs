@@ -23,12 +23,12 @@ fn step(run: &mut Run, removals: u32) {
         8 => {
             run.log.flush();
             run.log.retry();
-            run.give_orders();
+            run.submit_file_ops();
         }
         _ => {
             for _ in 0..run.rng.below(8) {
                 run.one_result();
-                run.give_orders();
+                run.submit_file_ops();
             }
         }
     }

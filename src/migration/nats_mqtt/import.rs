@@ -45,7 +45,7 @@ pub(super) struct Import {
     /// The held messages that are already in `$MQTT_msgs`.
     released: BTreeSet<Sequence>,
     /// Messages for the new log, buffered until [`Import::take`] emits them.
-    made: Vec<Made>,
+    made: Vec<NewLogMessage>,
     last: Sequence,
     last_time: u64,
     /// The sum of the last sequences of the streams.
@@ -81,14 +81,14 @@ struct Reader {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum DeliveryState {
     Waiting,
     InFlight,
     Done,
 }
 
 #[derive(Debug)]
-struct Made {
+struct NewLogMessage {
     sequence: Sequence,
     subject: Vec<u8>,
     headers: Vec<u8>,
@@ -223,7 +223,7 @@ impl Import {
         let id = packet_id(header(message, theirs::RELEASE_HEADER)?)?;
         let consumer = stream.consumers.get(&format!("$MQTT_PUBREL_{hash}"));
         match self.clients.get_mut(hash) {
-            _ if fate(consumer, sequence, message) == Fate::Done => {}
+            _ if fate(consumer, sequence, message) == DeliveryState::Done => {}
             Some(client) if client.releases.contains(&id) => {}
             Some(client) if client.releases.len() < IN_FLIGHT_MAX => client.releases.push(id),
             Some(client) => self.losses.push(format!(
@@ -299,7 +299,9 @@ impl Import {
                     message.time,
                 );
             }
-            self.queue(subject, (2, is_retained), message, |_| Fate::Waiting);
+            self.queue(subject, (2, is_retained), message, |_| {
+                DeliveryState::Waiting
+            });
         }
         Some(())
     }
@@ -342,7 +344,7 @@ impl Import {
         subject: &[u8],
         flags: (u8, bool),
         message: &NewMessage<'_>,
-        fate_of: impl Fn(&Reader) -> Fate,
+        fate_of: impl Fn(&Reader) -> DeliveryState,
     ) -> bool {
         let places = self.patterns.matching(subject, &Meter::default());
         let fates = places.into_iter().filter_map(|place| {
@@ -351,18 +353,18 @@ impl Import {
             is_match.then(|| (place as usize, fate_of(reader)))
         });
         let fates: Vec<_> = fates.collect();
-        if fates.iter().all(|(_, fate)| *fate == Fate::Done) {
+        if fates.iter().all(|(_, fate)| *fate == DeliveryState::Done) {
             return false;
         }
         self.counts.queued += 1;
         let bytes = self.make([QUEUED, subject], flags, message.payload, message.time);
         for (place, fate) in fates {
             let reader = &mut self.readers[place];
-            if fate != Fate::Done {
+            if fate != DeliveryState::Done {
                 reader.needed.push((self.last, flags.0.min(reader.qos)));
                 reader.bytes += bytes;
             }
-            if fate != Fate::Waiting {
+            if fate != DeliveryState::Waiting {
                 reader.since = self.last + 1;
             }
         }
@@ -387,7 +389,7 @@ impl Import {
         envelope.write(Properties::default(), &mut headers);
         let bytes = 64 + subject.len() + headers.len() + payload.len();
         (self.last, self.last_time) = (self.last + 1, self.last_time.max(time));
-        self.made.push(Made {
+        self.made.push(NewLogMessage {
             sequence: self.last,
             subject,
             headers,
@@ -513,15 +515,19 @@ impl Reader {
 }
 
 /// The delivery state of a message that matches the consumer's filter.
-fn fate(consumer: Option<&PortableConsumer>, sequence: Sequence, message: &NewMessage<'_>) -> Fate {
+fn fate(
+    consumer: Option<&PortableConsumer>,
+    sequence: Sequence,
+    message: &NewMessage<'_>,
+) -> DeliveryState {
     let Some(consumer) = consumer else {
-        return Fate::Waiting;
+        return DeliveryState::Waiting;
     };
     match &consumer.progress {
-        None if message.time < consumer.created.nanos().unsigned_abs() => Fate::Done,
-        Some(own) if own.pending.contains_key(&sequence) => Fate::InFlight,
-        Some(own) if sequence <= own.delivered.stream_sequence => Fate::Done,
-        _ => Fate::Waiting,
+        None if message.time < consumer.created.nanos().unsigned_abs() => DeliveryState::Done,
+        Some(own) if own.pending.contains_key(&sequence) => DeliveryState::InFlight,
+        Some(own) if sequence <= own.delivered.stream_sequence => DeliveryState::Done,
+        _ => DeliveryState::Waiting,
     }
 }
 

@@ -189,7 +189,7 @@ impl<'a> NatsReader<'a> {
         Ok(())
     }
 
-    fn read_by_survey(
+    fn read_by_scan(
         &mut self,
         findings: &mut Findings,
         each: &mut EachMessage<'_>,
@@ -287,7 +287,7 @@ impl Reader for NatsReader<'_> {
                 self.read_by_index(&index, findings, each)?
             }
             index => {
-                self.read_by_survey(findings, each)?;
+                self.read_by_scan(findings, each)?;
                 let found = self.stream.last;
                 if let Some(index) = index.filter(|index| index.last > found) {
                     self.stream.last = index.last;

@@ -87,14 +87,14 @@ impl<'a> Slices<'a> {
         findings: &mut Findings,
         each: &mut EachStored<'_>,
     ) -> Result<(), Failure> {
-        let next = self.first_behind(number)?;
+        let next = self.first_sequence_after(number)?;
         let name = format!("msgs.{number}.dat");
         let (mut slice, path) = self.open(number)?;
         // After a crash, the server may have reused a sequence for a message in the next slice.
         let is_reused = |sequence| next.is_some_and(|next| sequence >= next);
         let rest = loop {
             match slice.read_next().map_err(failure(&path))? {
-                Item::Message(own, _) if slice.is_behind_index() && is_reused(own.sequence) => {}
+                Item::Message(own, _) if slice.is_past_index() && is_reused(own.sequence) => {}
                 Item::Message(own, bytes) if own.sequence > walk.last => {
                     walk.report_lost(&name, findings)?;
                     walk.advance(own.sequence);
@@ -120,7 +120,7 @@ impl<'a> Slices<'a> {
     }
 
     /// Returns the first sequence in the slices after `number`.
-    fn first_behind(&self, number: u64) -> Result<Option<Sequence>, String> {
+    fn first_sequence_after(&self, number: u64) -> Result<Option<Sequence>, String> {
         for number in self.numbers.range(number..).skip(1) {
             let (mut slice, path) = self.open(*number)?;
             match slice.read_next().map_err(failure(&path))? {

@@ -66,7 +66,7 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
     }
 
     /// Whether the last item came from beyond the end of an intact index.
-    pub fn is_behind_index(&self) -> bool {
+    pub fn is_past_index(&self) -> bool {
         self.index.is_none() && self.is_index_whole
     }
 

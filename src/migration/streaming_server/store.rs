@@ -102,7 +102,7 @@ impl StreamingStore {
             // The old server treats every directory as a channel, and creates a `subs.dat` in it.
             let is_store = name == STORE
                 && (directory::is_store(&path)
-                    || directory::is_of_nats_server(&path).map_err(failure(&path))?);
+                    || directory::is_nats_server_store(&path).map_err(failure(&path))?);
             let is_own =
                 |(name, _): &(String, _)| name == SUBSCRIPTIONS_FILE || name.starts_with("msgs.");
             if is_store || !names_in(&path)?.iter().any(is_own) {

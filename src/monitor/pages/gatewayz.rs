@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use trunkline_configuration::config::listening_host;
 use trunkline_routing::links::{Family, LinkKind};
 use trunkline_shards::session::route::RouteRecord;
-use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges};
+use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord};
 
 /// The only interest mode that Trunkline has. nats-server reports the threshold for switching to it
 /// even when it is already in use.
@@ -35,10 +35,10 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     let own = state.options.gateway.as_ref();
     let mut edges = Vec::new();
     if own.is_some() {
-        let wanted = WantedEdges {
+        let wanted = EdgeFilter {
             account,
             detail,
-            ..WantedEdges::all(Family::Gateways)
+            ..EdgeFilter::all(Family::Gateways)
         };
         edges = context.surveyor.scan().await?.edges(wanted).await?;
     }

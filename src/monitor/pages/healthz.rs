@@ -6,7 +6,7 @@
 //! current.
 
 use crate::context::MonitorContext;
-use crate::health::{AccountHealth, Failure, Fault, Scope, check_catalog, check_streams};
+use crate::health::{AccountHealth, Failure, HealthError, Scope, check_catalog, check_streams};
 use crate::query::Query;
 use crate::reply::{JSON, Refusal, Reply};
 use crate::troubles::disk_fault;
@@ -18,7 +18,7 @@ use trunkline_base::log::{Level, Record};
 use trunkline_os::logger::Logger;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    examine(context, query).await.map(reply)
+    run_checks(context, query).await.map(reply)
 }
 
 /// The response before the shards are running. As in nats-server, every valid check fails until
@@ -40,7 +40,7 @@ fn reply((status, health): (StatusCode, Health)) -> Reply {
 /// The health response with the HTTP status embedded, for `$SYS` requests, whose responses have no
 /// status of their own.
 pub(super) async fn with_code(context: &MonitorContext, query: &Query) -> Result<Vec<u8>, Refusal> {
-    let (status, mut health) = examine(context, query).await?;
+    let (status, mut health) = run_checks(context, query).await?;
     health.status_code = Some(status.as_u16());
     Ok(serde_json::to_vec(&health).unwrap_or_default())
 }
@@ -78,7 +78,10 @@ fn missing_name(query: &Query) -> Option<Failure> {
     Some(Failure::new(StatusCode::BAD_REQUEST, "BAD_REQUEST", text))
 }
 
-async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode, Health), Refusal> {
+async fn run_checks(
+    context: &MonitorContext,
+    query: &Query,
+) -> Result<(StatusCode, Health), Refusal> {
     let check = Check::read(query)?;
     let mut failure = missing_name(query);
     if failure.is_none() {
@@ -264,5 +267,5 @@ struct Health {
     #[serde(skip_serializing_if = "String::is_empty")]
     error: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    errors: Vec<Fault>,
+    errors: Vec<HealthError>,
 }

@@ -231,7 +231,7 @@ struct Limits {
 
 /// The JetStream section of `/varz` and of the server statistics. Empty without JetStream.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct InVarz {
+pub(crate) struct JetstreamVarz {
     #[serde(skip_serializing_if = "Option::is_none")]
     config: Option<Config>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -242,11 +242,11 @@ pub(crate) struct InVarz {
     limits: Option<Limits>,
 }
 
-impl InVarz {
-    pub(crate) async fn new(context: &MonitorContext) -> Result<InVarz, Refusal> {
+impl JetstreamVarz {
+    pub(crate) async fn new(context: &MonitorContext) -> Result<JetstreamVarz, Refusal> {
         let options = &context.server_state.options;
         if options.jetstream.is_none() {
-            return Ok(InVarz::default());
+            return Ok(JetstreamVarz::default());
         }
         let totals = context.surveyor.scan().await?.stream_totals().await?;
         let meta = context.catalog().await?.map(Meta::from);
@@ -254,7 +254,7 @@ impl InVarz {
             ha_assets: meta.as_ref().map_or(0, |_| ha_assets(&totals)),
             ..Stats::from(totals)
         };
-        Ok(InVarz {
+        Ok(JetstreamVarz {
             config: config(options),
             stats: Some(stats),
             meta,
@@ -263,7 +263,7 @@ impl InVarz {
     }
 
     /// The version sent to other servers, without the local store directory.
-    pub(super) fn for_others(mut self, server: &str) -> Option<InVarz> {
+    pub(super) fn for_peers(mut self, server: &str) -> Option<JetstreamVarz> {
         self.config.as_mut()?.store_dir.clear();
         if let Some(meta) = &mut self.meta {
             meta.shorten_unless_led_by(server);
@@ -285,7 +285,7 @@ fn config(options: &Options) -> Option<Config> {
     Some(Config {
         max_memory: jetstream.memory_store(),
         max_storage: jetstream.file_store(),
-        store_dir: jetstream.shown_directory(),
+        store_dir: jetstream.display_directory(),
         sync_interval: nanos(sync_interval),
         sync_always,
         domain: jetstream.domain.clone(),
@@ -494,7 +494,7 @@ impl<'a> AccountDetail<'a> {
                     all.remove(own).unwrap_or_default()
                 };
                 let troubles = if wanted.troubles {
-                    gravest_troubles(context, name, &stream, &consumers)
+                    most_severe_troubles(context, name, &stream, &consumers)
                 } else {
                     BTreeMap::new()
                 };
@@ -604,7 +604,7 @@ struct ConsumerGroup {
 
 /// The most severe alert of each consumer, keyed by name, and that of the stream under an empty
 /// key.
-fn gravest_troubles(
+fn most_severe_troubles(
     context: &MonitorContext,
     account: &str,
     stream: &StreamInfo,

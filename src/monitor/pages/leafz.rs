@@ -9,7 +9,7 @@ use serde::Serialize;
 use std::net::IpAddr;
 use std::ops::Not;
 use trunkline_routing::links::{Family, LinkKind};
-use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges};
+use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let detail = if query.boolean("subs")? {
@@ -22,10 +22,10 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     let account = state.accounts.named(name.as_bytes());
     let mut edges = Vec::new();
     if state.options.leafnodes.is_some() && (name.is_empty() || account.is_some()) {
-        let wanted = WantedEdges {
+        let wanted = EdgeFilter {
             account: account.filter(|_| !name.is_empty()),
             detail,
-            ..WantedEdges::all(Family::Leafs)
+            ..EdgeFilter::all(Family::Leafs)
         };
         edges = context.surveyor.scan().await?.edges(wanted).await?;
     }

@@ -49,10 +49,10 @@ pub(super) use statistics::statistics;
 
 pub(super) const HEALTH: &str = "/healthz";
 
-pub(crate) type Making<'a> = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + 'a>>;
+pub(crate) type PageFuture<'a> = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + 'a>>;
 
 /// A handler that renders a page from a request's query parameters.
-pub(crate) type Page = for<'a> fn(&'a Rc<MonitorContext>, &'a Query) -> Making<'a>;
+pub(crate) type Page = for<'a> fn(&'a Rc<MonitorContext>, &'a Query) -> PageFuture<'a>;
 
 /// A path and its handler.
 pub type Route = (&'static str, Page);
@@ -137,7 +137,7 @@ pub(super) async fn page(
 }
 
 /// Wraps a page that was rendered without querying the shards in a ready future.
-pub fn done<'a>(page: Result<Reply, Refusal>) -> Making<'a> {
+pub fn done<'a>(page: Result<Reply, Refusal>) -> PageFuture<'a> {
     Box::pin(ready(page))
 }
 

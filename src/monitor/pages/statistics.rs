@@ -3,7 +3,7 @@
 
 use super::accounts::MsgBytes;
 use super::gatewayz::{cluster_of, is_outbound};
-use super::jsz::InVarz;
+use super::jsz::JetstreamVarz;
 use crate::context::MonitorContext;
 use crate::go_json::{Float, Time};
 use crate::reply::Refusal;
@@ -45,7 +45,7 @@ pub(crate) struct Statistics {
     gateways: Vec<GatewayStatistics>,
     active_servers: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
-    jetstream: Option<InVarz>,
+    jetstream: Option<JetstreamVarz>,
     gomaxprocs: usize,
 }
 
@@ -133,9 +133,9 @@ pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, R
             .map(|link| GatewayStatistics::new(link, &gateways))
             .collect(),
         active_servers: context.active_servers(),
-        jetstream: InVarz::new(context)
+        jetstream: JetstreamVarz::new(context)
             .await?
-            .for_others(&context.server_state.info.server_name),
+            .for_peers(&context.server_state.info.server_name),
         gomaxprocs: counts.len(),
     })
 }

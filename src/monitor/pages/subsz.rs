@@ -12,7 +12,7 @@ use trunkline_base::ids::ClientNumber;
 use trunkline_base::subject;
 use trunkline_shards::session::record::SubscriptionRecord;
 use trunkline_shards::session::route::RemoteSubscription;
-use trunkline_shards::shard::survey::WantedSubscriptions;
+use trunkline_shards::shard::survey::SubscriptionFilter;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let with_list = query.boolean("subs")?;
@@ -42,11 +42,11 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     if !with_list || !is_known {
         return Ok(Reply::page(JSON, pretty(&subsz)));
     }
-    let wanted = Arc::new(WantedSubscriptions {
+    let wanted = Arc::new(SubscriptionFilter {
         slots: None,
         account,
         subject: (!test.is_empty()).then(|| test.as_bytes().into()),
-        ..WantedSubscriptions::default()
+        ..SubscriptionFilter::default()
     });
     let scan = context.surveyor.scan().await?;
     let mut records = Vec::new();

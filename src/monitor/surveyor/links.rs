@@ -12,7 +12,7 @@ use trunkline_routing::links::Link;
 use trunkline_shards::session::route::{RemoteSubscription, RouteRecord};
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::{
-    EdgeCursor, EdgeRecord, SurveyPage, SurveyQuery, WantedEdges,
+    EdgeCursor, EdgeFilter, EdgeRecord, SurveyPage, SurveyQuery,
 };
 
 const FLUSH_CHECKED_EVERY: Duration = Duration::from_millis(1);
@@ -29,7 +29,7 @@ impl Surveyor {
             }
         }
         all.extend(left);
-        keep_one_of_each(&mut all, |record| record);
+        sort_and_dedup_links(&mut all, |record| record);
         Ok(all)
     }
 
@@ -67,7 +67,7 @@ impl Surveyor {
     /// abort the query.
     pub(crate) async fn edges(
         &self,
-        wanted: WantedEdges,
+        wanted: EdgeFilter,
         check: impl Fn(&EdgeRecord) -> Result<(), Refusal>,
     ) -> Result<Vec<EdgeRecord>, Refusal> {
         let wanted = Arc::new(wanted);
@@ -90,14 +90,14 @@ impl Surveyor {
             link,
             accounts: BTreeMap::new(),
         }));
-        keep_one_of_each(&mut all, |edge| &edge.link);
+        sort_and_dedup_links(&mut all, |edge| &edge.link);
         Ok(all)
     }
 }
 
 impl Scan<'_> {
     /// The leaf node or gateway links, oldest first.
-    pub(crate) async fn edges(&self, wanted: WantedEdges) -> Result<Vec<EdgeRecord>, Refusal> {
+    pub(crate) async fn edges(&self, wanted: EdgeFilter) -> Result<Vec<EdgeRecord>, Refusal> {
         let check = |edge: &EdgeRecord| {
             let bytes = edge.subscriptions().map(RemoteSubscription::json_bytes);
             self.count_listed(bytes.sum(), "ask without subs, or for one account")
@@ -137,7 +137,7 @@ fn add(edge: EdgeRecord, all: &mut Vec<EdgeRecord>) {
 
 /// Sorts records by link number and removes duplicates. For a link that has migrated, the first
 /// record is kept.
-fn keep_one_of_each<T>(all: &mut Vec<T>, record: impl Fn(&T) -> &RouteRecord) {
+fn sort_and_dedup_links<T>(all: &mut Vec<T>, record: impl Fn(&T) -> &RouteRecord) {
     all.sort_cold_by_key(|one| record(one).facts.link.number);
     all.dedup_by_key(|one| record(one).facts.link.number);
 }

@@ -34,19 +34,19 @@ use trunkline_runtime::directive::{
     CommandRequest, Directive, MoveReply, MoveRequest, SurveyRequest,
 };
 use trunkline_runtime::doorbell::Doorbells;
-use trunkline_runtime::pulse::Pulse;
+use trunkline_runtime::pulse::PumpStats;
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
 use trunkline_shards::session::session_move::{Immovable, Mover};
 use trunkline_shards::session::slow_consumer::SlowConsumer;
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::ended::Ended;
 use trunkline_shards::shard::survey::{
-    AccountCounts, Counts, Ranked, Sums, SurveyPage, SurveyQuery, WantedConnections,
-    WantedSubscriptions,
+    AccountCounts, ConnectionFilter, Counts, Ranked, SubscriptionFilter, Sums, SurveyPage,
+    SurveyQuery,
 };
 
 /// How long a shard may take to respond before it is considered stuck.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const SHARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before retrying a full mailbox.
 const MAILBOX_WAIT: Duration = Duration::from_millis(1);
 
@@ -62,10 +62,10 @@ pub struct Surveyor {
 pub struct ShardCounts {
     pub(super) shard: ShardId,
     pub counts: Counts,
-    pub pulse: Pulse,
+    pub pulse: PumpStats,
 }
 
-type Answer = (SurveyPage, Pulse);
+type Answer = (SurveyPage, PumpStats);
 
 impl Surveyor {
     pub(super) fn new(bells: Doorbells) -> Surveyor {
@@ -158,7 +158,7 @@ impl Surveyor {
                 }
             }
         };
-        match timeout(ANSWER_WITHIN, offer).await {
+        match timeout(SHARD_TIMEOUT, offer).await {
             Ok(()) => Ok(()),
             Err(_) => Err(silent(shard)),
         }
@@ -189,7 +189,7 @@ impl Surveyor {
 }
 
 async fn receive<T>(shard: ShardId, answer: oneshot::Receiver<T>) -> Result<T, Refusal> {
-    match timeout(ANSWER_WITHIN, answer).await {
+    match timeout(SHARD_TIMEOUT, answer).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(_)) | Err(_) => Err(silent(shard)),
     }
@@ -220,11 +220,11 @@ pub(super) struct OpenConnections {
 
 /// Statistics by account.
 #[derive(Debug, Default)]
-pub struct PerAccount(BTreeMap<AccountId, InAccount>);
+pub struct PerAccount(BTreeMap<AccountId, AccountTotals>);
 
 /// The statistics of one account.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct InAccount {
+pub struct AccountTotals {
     /// Sums over its open connections.
     pub sums: Sums,
     pub subscriptions: usize,
@@ -235,13 +235,13 @@ pub struct InAccount {
 }
 
 impl PerAccount {
-    pub fn of(&self, account: AccountId) -> InAccount {
+    pub fn of(&self, account: AccountId) -> AccountTotals {
         self.0.get(&account).copied().unwrap_or_default()
     }
 
     /// The sums over all accounts.
-    pub fn together(&self) -> InAccount {
-        let mut together = InAccount::default();
+    pub fn together(&self) -> AccountTotals {
+        let mut together = AccountTotals::default();
         for account in self.0.values() {
             together.sums.add(&account.sums);
             together.subscriptions += account.subscriptions;
@@ -251,12 +251,12 @@ impl PerAccount {
         together
     }
 
-    fn entry(&mut self, account: AccountId) -> &mut InAccount {
+    fn entry(&mut self, account: AccountId) -> &mut AccountTotals {
         self.0.entry(account).or_default()
     }
 }
 
-impl InAccount {
+impl AccountTotals {
     fn add(&mut self, counts: &AccountCounts) {
         self.subscriptions += counts.subscriptions;
         self.ended.add(&counts.ended);
@@ -287,7 +287,7 @@ impl InAccount {
 /// Detects connections that closed during a scan. A scan spans several turns of a shard, so such a
 /// connection may be missing from both the closed and the open totals.
 #[derive(Debug, Default)]
-struct EndedDuringScan {
+struct ClosedDuringScan {
     /// For each page of accounts, the close sequence number below which it includes closed
     /// connections.
     counted: Vec<u64>,
@@ -296,7 +296,7 @@ struct EndedDuringScan {
     scanned: Vec<u64>,
 }
 
-impl EndedDuringScan {
+impl ClosedDuringScan {
     /// The close sequence number of the first connection that may be missing, if any.
     fn begin(&self) -> Option<u64> {
         let begin = *self.counted.first()?;
@@ -322,7 +322,7 @@ impl Scan<'_> {
     pub async fn accounts(&self) -> Result<PerAccount, Refusal> {
         let mut accounts = PerAccount::default();
         for shard in self.surveyor.shards() {
-            let mut ended_meanwhile = EndedDuringScan::default();
+            let mut ended_meanwhile = ClosedDuringScan::default();
             let mut from = Some(0);
             while let Some(next) = from.take() {
                 let survey_query = SurveyQuery::Accounts { from: next };
@@ -362,7 +362,7 @@ impl Scan<'_> {
     async fn add_missing(
         &self,
         shard: ShardId,
-        ended_meanwhile: &EndedDuringScan,
+        ended_meanwhile: &ClosedDuringScan,
         accounts: &mut PerAccount,
     ) -> Result<(), Refusal> {
         let mut from = ended_meanwhile.begin();
@@ -392,7 +392,7 @@ impl Scan<'_> {
 
     pub(super) async fn connections(
         &self,
-        wanted: WantedConnections,
+        wanted: ConnectionFilter,
     ) -> Result<OpenConnections, Refusal> {
         let wanted = Arc::new(wanted);
         let mut open = OpenConnections::default();
@@ -491,7 +491,7 @@ impl Scan<'_> {
     pub(super) async fn subscriptions(
         &self,
         shard: ShardId,
-        wanted: &Arc<WantedSubscriptions>,
+        wanted: &Arc<SubscriptionFilter>,
         skip: usize,
         take: usize,
     ) -> Result<(Vec<SubscriptionRecord>, usize), Refusal> {

@@ -99,7 +99,7 @@ pub fn stored(census: &Census) -> BTreeMap<&str, Stored> {
 /// The numbers of an account's clients and leaf nodes, across all servers.
 fn peers(context: &MonitorContext, id: AccountId) -> [u64; 2] {
     let account = context.server_state.accounts.get(id);
-    account.map_or([0; 2], |it| it.peers_everywhere().map(u64::from))
+    account.map_or([0; 2], |it| it.cluster_connection_counts().map(u64::from))
 }
 
 /// The percentage used of each measurable limit of each account.

@@ -18,16 +18,16 @@ const NEAR: Duration = Duration::from_secs(3600);
 
 /// How much further a consumer's backlog can grow before it hits a stream limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Room {
+pub(super) struct Headroom {
     /// The number of messages until the nearest size limit, with that limit's key.
     messages: Option<(u64, &'static str)>,
     /// The time until the oldest message in the backlog reaches `max_age`.
     time: Option<Duration>,
 }
 
-impl Room {
+impl Headroom {
     /// Returns `None` for an ephemeral consumer, which may fall behind without harm.
-    pub(super) fn of(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Room> {
+    pub(super) fn of(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Headroom> {
         let config = &stream.config;
         let state = &stream.state;
         let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| *limit > 0);
@@ -36,7 +36,7 @@ impl Room {
         let limits = [(limit(config.max_msgs), "max_msgs"), (fitting, "max_bytes")];
         let lag = consumer.num_pending + consumer.num_ack_pending as u64;
         let left = |(most, key): (Option<u64>, _)| Some((most?.saturating_sub(lag), key));
-        consumer.config.is_durable().then(|| Room {
+        consumer.config.is_durable().then(|| Headroom {
             messages: limits.into_iter().filter_map(left).min(),
             time: (consumer.backlog_age).map(|age| config.max_age.duration().saturating_sub(age)),
         })
@@ -45,7 +45,7 @@ impl Room {
 
 /// Returns an alert if the backlog is growing steadily. `trend` holds `[Unix seconds, backlog]`
 /// samples.
-pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Room) -> Option<Trouble> {
+pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Headroom) -> Option<Trouble> {
     let pairs = trend.iter().rev().zip(trend.iter().rev().skip(1));
     let rises = pairs.take_while(|(later, earlier)| later[0] > earlier[0] && later[1] > earlier[1]);
     let rises = rises.count();
@@ -85,7 +85,7 @@ mod tests {
     fn text(backlogs: impl IntoIterator<Item = u32>, left: Option<u64>) -> Option<String> {
         let trend = (0..).zip(backlogs).map(|(step, lag)| [step * 30, lag]);
         let messages = left.map(|left| (left, "max_msgs"));
-        let room = Room {
+        let room = Headroom {
             messages,
             time: None,
         };

@@ -4,7 +4,7 @@
 //! In a cluster, a stream is counted by its leader or, if it has none, by the first of its servers
 //! that is up.
 
-use super::backlog::{self, Room};
+use super::backlog::{self, Headroom};
 use super::event_rules;
 use super::failures;
 use super::ledger_rules;
@@ -21,16 +21,17 @@ use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::cold::SortCold;
-use trunkline_base::failures::Whom;
+use trunkline_base::failures::AffectedParty;
 use trunkline_jetstream::api::{ConsumerInfo, SourceInfo, StreamInfo};
 use trunkline_jetstream::config::{Retention, Storage};
 use trunkline_jetstream::consumer::config::dead_letter_subject;
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::ledger::Attempt;
 
-/// How long a census is reused for a console: `KEPT`, plus `KEPT_FOR_EACH` per stream and consumer.
-const KEPT: Duration = Duration::from_secs(1);
-const KEPT_FOR_EACH: Duration = Duration::from_millis(4);
+/// How long a census is reused for a console: `CACHE_TTL`, plus `CACHE_TTL_PER_ASSET` per stream
+/// and consumer.
+const CACHE_TTL: Duration = Duration::from_secs(1);
+const CACHE_TTL_PER_ASSET: Duration = Duration::from_millis(4);
 /// The base interval when no console is open, and the census only feeds the trends.
 const BACKGROUND_EVERY: Duration = Duration::from_secs(30);
 /// The number of samples in a trend, and the minimum interval between them.
@@ -41,7 +42,7 @@ const SUBJECTS_SHOWN: usize = 8;
 
 /// How stale a census may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Urgency {
+pub enum Freshness {
     Background,
     Usual,
     /// The operator has just changed something.
@@ -121,7 +122,7 @@ pub struct Consumer {
     /// Samples of the consumer's lag, as `[Unix seconds, messages]`.
     trend: VecDeque<[u32; 2]>,
     #[serde(skip)]
-    room: Option<Room>,
+    room: Option<Headroom>,
     #[serde(skip)]
     shares: ConsumerShares,
     pub trouble: Option<Trouble>,
@@ -229,7 +230,7 @@ impl Consumer {
             waiting: info.num_waiting as u64,
             dead_letter_subject: dead_letter_subject(&info.config).map(str::to_owned),
             trend: VecDeque::new(),
-            room: Room::of(stream, info),
+            room: Headroom::of(stream, info),
             shares: ConsumerShares::new(stream, info),
             trouble: stream_rules::of_consumer(stream, info)
                 .map(|found| found.of(account, &info.stream, &info.name)),
@@ -243,7 +244,7 @@ impl Consumer {
 }
 
 /// Returns the cached census, or takes a new one if it is too old for `urgency`.
-pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Census>, Refusal> {
+pub async fn take(context: &MonitorContext, urgency: Freshness) -> Result<Rc<Census>, Refusal> {
     let mut last = context.trends.census.lock().await;
     let is_due = last
         .at
@@ -253,14 +254,14 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
         census.follow(&last, context);
         let failed = failures::recent(context).await?;
         let now = context.clock();
-        census.explain_lack_of_pulls(&failures::refused_pulls(&failed, now));
+        census.mark_rejected_pulls(&failures::refused_pulls(&failed, now));
         let own = &context.server_state.info.server_name;
         let discards = event_rules::troubles(&context.events(), context.since_epoch());
         census.troubles.extend(discards);
-        census.show_losses_in_rows(context);
-        census.judge_shares();
-        let is_failing = |whom: &Whom, attempt| census.is_failing(whom, attempt);
-        census.show_in_rows(failures::troubles(&failed, is_failing, own, now));
+        census.attach_losses_to_rows(context);
+        census.add_ratio_troubles();
+        let is_failing = |whom: &AffectedParty, attempt| census.is_failing(whom, attempt);
+        census.attach_failures_to_rows(failures::troubles(&failed, is_failing, own, now));
         *last = Rc::new(census);
     }
     Ok(Rc::clone(&last))
@@ -284,14 +285,13 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
             .iter()
             .filter(|info| is_counted_here(context, info));
         let counted: Vec<&StreamInfo> = counted.collect();
-        let elsewhere = of_cluster.range((account.to_owned(), String::new())..);
-        let elsewhere =
-            elsewhere.map_while(|(own, subject)| (own == account).then_some(&**subject));
+        let redirect = of_cluster.range((account.to_owned(), String::new())..);
+        let redirect = redirect.map_while(|(own, subject)| (own == account).then_some(&**subject));
         let here = consumers
             .values()
             .flatten()
             .filter_map(|one| dead_letter_subject(&one.config));
-        let subjects = here.chain(elsewhere).collect();
+        let subjects = here.chain(redirect).collect();
         let mut letters = letters::count(
             &scan,
             (id, account),
@@ -408,18 +408,18 @@ fn is_counted_here(context: &MonitorContext, info: &StreamInfo) -> bool {
 }
 
 impl Census {
-    fn kept(&self, urgency: Urgency) -> Duration {
+    fn kept(&self, urgency: Freshness) -> Duration {
         let count = u32::try_from(self.streams.len() + self.consumers.len()).unwrap_or(u32::MAX);
-        let for_all = KEPT_FOR_EACH.saturating_mul(count);
+        let for_all = CACHE_TTL_PER_ASSET.saturating_mul(count);
         match urgency {
-            Urgency::Background => BACKGROUND_EVERY + 2 * for_all,
-            Urgency::Usual => KEPT + for_all,
-            Urgency::Fresh => for_all / 64,
+            Freshness::Background => BACKGROUND_EVERY + 2 * for_all,
+            Freshness::Usual => CACHE_TTL + for_all,
+            Freshness::Fresh => for_all / 64,
         }
     }
 
     /// Replaces a consumer's "no client" alert if it does have clients, but rejects their pulls.
-    fn explain_lack_of_pulls(&mut self, refused: &BTreeMap<[&str; 3], &str>) {
+    fn mark_rejected_pulls(&mut self, refused: &BTreeMap<[&str; 3], &str>) {
         for one in self.consumers.iter_mut().map(|row| &mut row.shown) {
             if one
                 .trouble
@@ -439,7 +439,7 @@ impl Census {
 
     /// Attaches lost-work alerts to their rows, unless a row has an alert that is at least as
     /// severe. A displaced alert stays in the list.
-    fn show_losses_in_rows(&mut self, context: &MonitorContext) {
+    fn attach_losses_to_rows(&mut self, context: &MonitorContext) {
         let mut losses: HashMap<String, Trouble> = HashMap::new();
         let is_shown = |one: &&Trouble| one.lost.is_some() && !context.is_dismissed(one);
         let consumers = by_key(&self.consumers);
@@ -487,7 +487,7 @@ impl Census {
     }
 
     /// Whether nearly all attempts of this kind fail in the stream that `whom` names.
-    pub(super) fn is_failing(&self, whom: &Whom, attempt: Attempt) -> bool {
+    pub(super) fn is_failing(&self, whom: &AffectedParty, attempt: Attempt) -> bool {
         let mut streams = self.streams.iter().map(|row| &row.shown);
         let stream = streams.find(|one| one.name == whom.stream && one.account == whom.account);
         stream.is_some_and(|one| one.shares.is_failing(attempt))
@@ -495,7 +495,7 @@ impl Census {
 
     /// Adds the alerts based on failure ratios. A consumer that is stuck or has lost work gets no
     /// additional alert for its redeliveries.
-    fn judge_shares(&mut self) {
+    fn add_ratio_troubles(&mut self) {
         for Row { shown, .. } in &mut self.streams {
             let found = shown.shares.nothing_kept();
             let found = found.map(|one| one.of(&shown.account, &shown.name, ""));
@@ -519,7 +519,7 @@ impl Census {
 
     /// Gives each row that has no alert the one for its failures. A stream that still has none gets
     /// the most severe of its consumers' alerts, or else that of its dead letters.
-    fn show_in_rows(&mut self, mut failures: Vec<Trouble>) {
+    fn attach_failures_to_rows(&mut self, mut failures: Vec<Trouble>) {
         failures.retain(|one| !self.is_judged_by_ledger(one));
         failures.sort_cold_by_key(|one| Reverse(one.level));
         let key = |one: &Trouble| row_key(&one.account, &one.stream, &one.consumer);

@@ -12,15 +12,15 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::failures::{Outcome, Reason, Recent, RowKey, Whom};
+use trunkline_base::failures::{AffectedParty, Outcome, Reason, Recent, RowKey};
 use trunkline_jetstream::failures::{attempt_of, is_about_existence, is_unavailability};
 use trunkline_jetstream::ledger::Attempt;
 
-/// A failure is persistent once it has occurred `COUNT_TO_GO_ON` times, or in `STEPS_TO_GO_ON`
-/// different half minutes. A single mistake on a command line, including the client library's
-/// retries, stays below both.
-const COUNT_TO_GO_ON: u64 = 10;
-const STEPS_TO_GO_ON: usize = 3;
+/// A failure is persistent once it has occurred `PERSISTENT_COUNT_MIN` times, or in
+/// `PERSISTENT_STEPS_MIN` different half minutes. A single mistake on a command line, including the
+/// client library's retries, stays below both.
+const PERSISTENT_COUNT_MIN: u64 = 10;
+const PERSISTENT_STEPS_MIN: usize = 3;
 /// A rejection's alert clears after this long without another, because the client was informed.
 /// Lost work remains an alert for the whole window, but is critical only for this long.
 const OVER_AFTER: Duration = Duration::from_secs(60);
@@ -59,10 +59,10 @@ fn is_lasting(outcome: Outcome) -> bool {
     outcome == Outcome::RefusedSubscription
 }
 
-fn goes_on(row: &Recent) -> bool {
+fn is_persistent(row: &Recent) -> bool {
     is_lasting(row.failure.reason.outcome)
-        || row.failure.count >= COUNT_TO_GO_ON
-        || row.busy_steps >= STEPS_TO_GO_ON
+        || row.failure.count >= PERSISTENT_COUNT_MIN
+        || row.busy_steps >= PERSISTENT_STEPS_MIN
 }
 
 /// Failures per second since the first one.
@@ -86,7 +86,7 @@ fn is_judged_by_client(outcome: Outcome) -> bool {
 /// stream.
 pub(super) fn troubles(
     rows: &[Recent],
-    is_failing: impl Fn(&Whom, Attempt) -> bool,
+    is_failing: impl Fn(&AffectedParty, Attempt) -> bool,
     own: &str,
     now: Now,
 ) -> Vec<Trouble> {
@@ -94,7 +94,7 @@ pub(super) fn troubles(
     for row in rows {
         let reason = row.failure.reason;
         let whom = &row.failure.whom;
-        if is_judged_by_client(reason.outcome) && !goes_on(row) {
+        if is_judged_by_client(reason.outcome) && !is_persistent(row) {
             continue;
         }
         groups
@@ -106,9 +106,9 @@ pub(super) fn troubles(
     let lasting = groups.values().filter(|sum| {
         let failure = &sum.failure;
         match attempt_of(failure.reason) {
-            _ if !failure.reason.is_expected => goes_on(sum),
-            Some(attempt) => goes_on(sum) && is_failing(&failure.whom, attempt),
-            None => is_asked_in_vain(sum),
+            _ if !failure.reason.is_expected => is_persistent(sum),
+            Some(attempt) => is_persistent(sum) && is_failing(&failure.whom, attempt),
+            None => is_repeatedly_not_found(sum),
         }
     });
     lasting.filter_map(|sum| trouble(sum, own, now)).collect()
@@ -116,12 +116,12 @@ pub(super) fn troubles(
 
 /// Whether clients keep requesting a stream that is missing, or that differs from what they expect.
 /// A fleet that is starting up does that too, but only briefly.
-fn is_asked_in_vain(sum: &Recent) -> bool {
+fn is_repeatedly_not_found(sum: &Recent) -> bool {
     let failure = &sum.failure;
     is_about_existence(failure.reason)
         && !failure.whom.stream.is_empty()
-        && failure.count >= COUNT_TO_GO_ON
-        && sum.busy_steps >= STEPS_TO_GO_ON
+        && failure.count >= PERSISTENT_COUNT_MIN
+        && sum.busy_steps >= PERSISTENT_STEPS_MIN
 }
 
 /// Alerts for when most new connections are rejected or go stale, even if each client has tried

@@ -57,8 +57,8 @@ pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
     {
         let mut history = context.trends.history.borrow_mut();
         history.add(Sample::new(context, &shards));
-        history.note_drops(&shards, now);
-        history.note_connected(Totals::of(&shards).connected, now);
+        history.record_drops(&shards, now);
+        history.record_connected(Totals::of(&shards).connected, now);
         if let Some(store) = &context.server_state.store {
             let longest = store.take_longest_commit_batch();
             history.flushes.add(&store.get(), longest, now);
@@ -66,13 +66,13 @@ pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
     }
     if let Some(catalog) = context.catalog().await? {
         let mut history = context.trends.history.borrow_mut();
-        history.note_down(&catalog, context.clock());
+        history.record_down_servers(&catalog, context.clock());
     }
-    note_servers(context).await
+    record_servers(context).await
 }
 
 /// Records the servers that have joined or left.
-pub async fn note_servers(context: &MonitorContext) -> Result<(), Refusal> {
+pub async fn record_servers(context: &MonitorContext) -> Result<(), Refusal> {
     let history = &context.trends.history;
     let ids = &context.server_state.mesh.server_ids;
     if history.borrow().ids != *ids {
@@ -184,7 +184,7 @@ fn drops_of(
 }
 
 impl History {
-    fn note_connected(&mut self, count: u64, now: Now) {
+    fn record_connected(&mut self, count: u64, now: Now) {
         if self.connected.len() > RECENT_SAMPLES {
             self.connected.pop_front();
         }
@@ -197,7 +197,7 @@ impl History {
         before.map_or(0, |(_, count)| *count)
     }
 
-    fn note_drops(&mut self, shards: &[ShardCounts], now: Now) {
+    fn record_drops(&mut self, shards: &[ShardCounts], now: Now) {
         let mut sums: BTreeMap<_, u64> = BTreeMap::new();
         for (count, name, text) in shards
             .iter()
@@ -239,7 +239,7 @@ impl History {
 
     /// The numbers of slow consumers closed, and of messages dropped for them, in the recent
     /// window.
-    pub(super) fn slow_lately(&self, shards: &[ShardCounts]) -> [u64; 2] {
+    pub(super) fn recent_slow_counts(&self, shards: &[ShardCounts]) -> [u64; 2] {
         let then = self
             .samples
             .len()
@@ -269,7 +269,11 @@ impl History {
     }
 
     /// Records and returns the servers that are down, each with the time since when.
-    pub(super) fn note_down(&mut self, catalog: &CatalogReport, now: Now) -> Vec<(String, Now)> {
+    pub(super) fn record_down_servers(
+        &mut self,
+        catalog: &CatalogReport,
+        now: Now,
+    ) -> Vec<(String, Now)> {
         let since = |name: &String| self.down.get(name).copied().unwrap_or(now);
         let down = catalog.servers.iter().filter(|server| !server.is_up);
         let down: Vec<_> = down

@@ -4,7 +4,7 @@
 //! them.
 
 use super::census::Stream;
-use super::history::note_servers;
+use super::history::record_servers;
 use super::rules::{Trouble, some};
 use crate::context::MonitorContext;
 use crate::dials;
@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::cluster::report::{CatalogReport, StrandedReport};
-use trunkline_routing::links::RouteFault;
+use trunkline_routing::links::RouteFailure;
 
 /// How long another server with this server's name is reported after its last handshake. It exceeds
 /// the maximum delay between dials.
@@ -25,12 +25,16 @@ pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, R
     let mesh = &context.server_state.mesh;
     let now = context.clock();
     let own = &context.server_state.info.server_name;
-    note_servers(context).await?;
+    record_servers(context).await?;
     let mut all = of_names(context);
     let has_namesake = all.iter().any(|one| one.server == *own);
     let catalog = context.catalog().await?;
     let missing = match &catalog {
-        Some(catalog) => context.trends.history.borrow_mut().note_down(catalog, now),
+        Some(catalog) => context
+            .trends
+            .history
+            .borrow_mut()
+            .record_down_servers(catalog, now),
         None => context.trends.history.borrow().departed(now),
     };
     let stranded = catalog.as_ref().map_or(&[][..], |it| &it.stranded);
@@ -76,7 +80,7 @@ pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, R
     Ok(all)
 }
 
-fn of_route(fault: &RouteFault) -> Trouble {
+fn of_route(fault: &RouteFailure) -> Trouble {
     let what = if fault.is_refused {
         "is refused"
     } else {

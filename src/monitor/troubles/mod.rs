@@ -68,7 +68,7 @@ pub(super) async fn record(context: Rc<MonitorContext>) {
         // Ignore errors: an unresponsive shard just leaves a gap.
         let context = context.current();
         let _ = history::record(&context).await;
-        if let Ok(census) = census::take(&context, census::Urgency::Background).await
+        if let Ok(census) = census::take(&context, census::Freshness::Background).await
             && round % STEPS_PER_EVALUATION == STEPS_PER_EVALUATION - 1
         {
             let _ = rules::find(&context, &census).await;

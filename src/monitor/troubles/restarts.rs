@@ -75,7 +75,7 @@ impl Restart {
 }
 
 impl Restarts {
-    pub fn note_stop(&mut self, name: &str, server_id: &str, now: Now) {
+    pub fn record_stop(&mut self, name: &str, server_id: &str, now: Now) {
         self.servers.retain(|_, one| one.is_under_way(now));
         if self.servers.is_empty() {
             self.began_at = now;
@@ -98,7 +98,7 @@ impl Restarts {
     }
 
     /// Records that a server has sent its statistics. With a new ID, that means it is back.
-    pub fn note_running(&mut self, name: &str, server_id: &str, now: Now) {
+    pub fn record_running(&mut self, name: &str, server_id: &str, now: Now) {
         if let Some(restart) = self.servers.get_mut(name)
             && restart.server_id != server_id
         {
@@ -107,7 +107,7 @@ impl Restarts {
     }
 
     /// Records that, according to another server, this server's previous shutdown was planned.
-    pub fn note_own_return(&mut self, own: &str, now: Now) {
+    pub fn record_own_return(&mut self, own: &str, now: Now) {
         self.servers
             .entry(own.to_owned())
             .or_insert_with(|| Restart {
@@ -127,7 +127,7 @@ impl Restarts {
 
     /// Forgets the restart of a server that left again unannounced after its return, because it has
     /// crashed.
-    pub(super) fn note_departures(&mut self, departures: &[Departure]) {
+    pub(super) fn record_departures(&mut self, departures: &[Departure]) {
         self.servers.retain(|name, restart| {
             let has_crashed = |one: &Departure| one.name == *name && one.id != restart.server_id;
             !departures.iter().any(has_crashed)
@@ -230,10 +230,10 @@ mod tests {
     fn a_server_that_restarts_again_and_again_is_missing() {
         let mut restarts = Restarts::default();
         for second in (100..400).step_by(80) {
-            restarts.note_running("b", &second.to_string(), at(second - 2));
+            restarts.record_running("b", &second.to_string(), at(second - 2));
             // Lame duck mode, and then the stop.
-            restarts.note_stop("b", &second.to_string(), at(second - 1));
-            restarts.note_stop("b", &second.to_string(), at(second));
+            restarts.record_stop("b", &second.to_string(), at(second - 1));
+            restarts.record_stop("b", &second.to_string(), at(second));
         }
         assert!(unexcused(&restarts, 399).starts_with("c "));
         assert!(unexcused(&restarts, 400).starts_with("b c "));
@@ -242,13 +242,13 @@ mod tests {
     #[test]
     fn a_planned_stop_excuses_only_its_own_troubles_and_only_for_a_while() {
         let mut restarts = Restarts::default();
-        restarts.note_stop("b", "old", at(100));
-        restarts.note_running("b", "old", at(100));
+        restarts.record_stop("b", "old", at(100));
+        restarts.record_running("b", "old", at(100));
         assert_eq!(unexcused(&restarts, 109), "c loss earlier");
         assert_eq!(unexcused(&restarts, 399), "c leader loss earlier later");
         assert_eq!(unexcused(&restarts, 400), "b c leader loss earlier later");
 
-        restarts.note_running("b", "new", at(500));
+        restarts.record_running("b", "new", at(500));
         assert_eq!(restarts.returned(at(501)), ["b"]);
         assert_eq!(unexcused(&restarts, 589), "c leader loss earlier later");
         assert_eq!(unexcused(&restarts, 590), "b c leader loss earlier later");

@@ -18,17 +18,17 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use trunkline_base::clock::Now;
 use trunkline_base::cold::SortCold;
-use trunkline_base::failures::Whom;
+use trunkline_base::failures::AffectedParty;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_jetstream::capacity::without_reserve;
 
 /// The usage at which a limit counts as nearly reached.
 pub(super) const NEAR_PERCENT: u64 = 90;
-/// Days before a certificate or JWT expires at which a warning is raised. `END_CLOSE_DAYS` is the
-/// threshold for a critical alert.
-const END_NEAR_DAYS: i64 = 30;
-const END_CLOSE_DAYS: i64 = 7;
+/// Days before a certificate or JWT expires at which a warning is raised. `EXPIRY_CRITICAL_DAYS` is
+/// the threshold for a critical alert.
+const EXPIRY_WARNING_DAYS: i64 = 30;
+const EXPIRY_CRITICAL_DAYS: i64 = 7;
 const DAY_SECONDS: i64 = 86_400;
 
 /// The severity of an alert. More severe levels sort first.
@@ -201,14 +201,14 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
     let shards = context.surveyor.counts().await?;
     let mut all = of_server(context, &shards).await?;
     all.extend(of_links(context).await?);
-    all.extend(of_ends(context));
+    all.extend(expiry_troubles(context));
     all.extend(of_archive(context));
     all.extend(account_limits::troubles(context, census));
 
     let failed = failures::recent(context).await?;
     let own = &context.server_state.info.server_name;
     let now = context.clock();
-    let is_failing = |whom: &Whom, attempt| census.is_failing(whom, attempt);
+    let is_failing = |whom: &AffectedParty, attempt| census.is_failing(whom, attempt);
     let mut of_failures = failures::troubles(&failed, is_failing, own, now);
     let history = &context.trends.history;
     let attempts = Totals::of(&shards).connected;
@@ -232,7 +232,7 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
             .filter(|one| one.failure.is_empty())
             .cloned(),
     );
-    excuse_restarts(context, census, &mut all);
+    suppress_restart_troubles(context, census, &mut all);
     context
         .trends
         .silences
@@ -276,11 +276,11 @@ fn keep_shown_causes(all: &mut [Trouble]) {
     }
 }
 
-fn excuse_restarts(context: &MonitorContext, census: &Census, all: &mut Vec<Trouble>) {
+fn suppress_restart_troubles(context: &MonitorContext, census: &Census, all: &mut Vec<Trouble>) {
     let state = &context.server_state;
     let now = context.clock();
     let mut restarts = context.trends.restarts.borrow_mut();
-    restarts.note_departures(&state.mesh.departures);
+    restarts.record_departures(&state.mesh.departures);
     let is_joining = state.options.cluster.is_some() && state.mesh.departures.is_empty();
     let joining = is_joining.then_some(&*state.info.server_name);
     restarts.excuse(all, joining, census.at.unwrap_or(now), now);
@@ -379,7 +379,7 @@ async fn of_server(
         near("max_connections", used)
             .map(|one| one.about(format!("max_connections of {}", state.info.server_name))),
     );
-    let [closed, dropped] = context.trends.history.borrow().slow_lately(shards);
+    let [closed, dropped] = context.trends.history.borrow().recent_slow_counts(shards);
     let lately = format!("in the last {RECENT_MINUTES} minutes");
     let of_clients = |trouble: Trouble| Trouble {
         server: state.info.server_name.clone(),
@@ -433,7 +433,7 @@ fn certificate_files(options: &Options, listener: &str) -> String {
 }
 
 /// Expiry alerts for listener certificates, and for the JWTs of operators and loaded accounts.
-fn of_ends(context: &MonitorContext) -> Vec<Trouble> {
+fn expiry_troubles(context: &MonitorContext) -> Vec<Trouble> {
     let state = &context.server_state;
     let now = i64::try_from(context.unix_seconds()).unwrap_or(i64::MAX);
     let ending = |kind, end: i64| {
@@ -442,8 +442,8 @@ fn of_ends(context: &MonitorContext) -> Vec<Trouble> {
             _ if end == 0 => return None,
             ..0 => Trouble::critical(kind, "has expired"),
             0 => Trouble::critical(kind, "expires within a day"),
-            1..END_CLOSE_DAYS => Trouble::critical(kind, format!("expires in {days} days")),
-            END_CLOSE_DAYS..END_NEAR_DAYS => {
+            1..EXPIRY_CRITICAL_DAYS => Trouble::critical(kind, format!("expires in {days} days")),
+            EXPIRY_CRITICAL_DAYS..EXPIRY_WARNING_DAYS => {
                 Trouble::warning(kind, format!("expires in {days} days"))
             }
             _ => return None,

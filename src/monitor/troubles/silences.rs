@@ -25,7 +25,7 @@ const ALL_MAX: usize = 55_000;
 /// alert.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct SilenceOrder {
+pub struct SilenceRequest {
     /// How long to silence the alert. 0 ends a silence, and `None` dismisses the loss.
     seconds: Option<u64>,
     pub account: String,
@@ -38,7 +38,7 @@ pub struct SilenceOrder {
     last_loss: String,
 }
 
-impl SilenceOrder {
+impl SilenceRequest {
     /// The [`Trouble::key`] of the targeted alert.
     pub fn key(&self) -> String {
         key_of([
@@ -86,7 +86,7 @@ impl Silences {
     ///
     /// # Errors
     /// The reason for rejecting the request.
-    pub fn order(&mut self, order: &SilenceOrder, now: u64) -> Result<Silence, &'static str> {
+    pub fn order(&mut self, order: &SilenceRequest, now: u64) -> Result<Silence, &'static str> {
         let (seconds, covers) = match order.seconds {
             _ if order.kind.is_empty() => return Err("the kind of the trouble is missing"),
             Some(seconds @ ..=SECONDS_MAX) => (
@@ -199,9 +199,9 @@ impl Silences {
 mod tests {
     use super::*;
 
-    fn order(trouble: &Trouble, seconds: Option<u64>) -> SilenceOrder {
+    fn order(trouble: &Trouble, seconds: Option<u64>) -> SilenceRequest {
         let order = serde_json::from_value(serde_json::json!(trouble)).expect("a trouble is read");
-        SilenceOrder { seconds, ..order }
+        SilenceRequest { seconds, ..order }
     }
 
     fn level(silences: &Silences, trouble: &Trouble, now: u64) -> Option<Level> {

@@ -13,7 +13,7 @@
 //! next one.
 
 use super::Agents;
-use crate::store_protocol::records::Briefing;
+use crate::store_protocol::records::AgentUpdate;
 use std::collections::BTreeSet;
 
 /// Barriers are numbered from 1.
@@ -53,7 +53,7 @@ impl Barriers {
             self.opened += 1;
             self.awaited = self.with_connections(agents).collect();
             for agent in &self.awaited {
-                agents.send(*agent, &Briefing::Barrier {});
+                agents.send(*agent, &AgentUpdate::Barrier {});
             }
         }
         self.opened - u64::from(!self.awaited.is_empty())

@@ -16,7 +16,7 @@ use crate::call_context::{Io, SECOND};
 use crate::owned_topics::Partition;
 use crate::sessions::Key;
 use crate::store_protocol::lease::LEASE;
-use crate::store_protocol::records::{Briefing, QueuedFilter, Record};
+use crate::store_protocol::records::{AgentUpdate, QueuedFilter, Record};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -91,7 +91,7 @@ impl Leases {
     /// Holds a response back if an earlier one for the same connection is held. Returns whether it
     /// did.
     #[inline]
-    pub(crate) fn keeps_back(&mut self, key: Key, reason: Reason) -> bool {
+    pub(crate) fn hold_back(&mut self, key: Key, reason: Reason) -> bool {
         let waiting = self.waiting.get_mut(&key);
         waiting.map(|it| it.reasons.push(reason)).is_some()
     }
@@ -200,7 +200,7 @@ impl Leases {
                 pattern,
                 is_lasting,
             };
-            self.brief_holders(agents, &Briefing::Added { version, filter }, io);
+            self.brief_holders(agents, &AgentUpdate::Added { version, filter }, io);
         }
     }
 
@@ -216,11 +216,11 @@ impl Leases {
                 pattern,
                 is_lasting,
             };
-            self.brief_holders(agents, &Briefing::Removed { filter }, io);
+            self.brief_holders(agents, &AgentUpdate::Removed { filter }, io);
         }
     }
 
-    fn brief_holders(&mut self, agents: &mut Agents, briefing: &Briefing<'_>, io: &Io<'_>) {
+    fn brief_holders(&mut self, agents: &mut Agents, briefing: &AgentUpdate<'_>, io: &Io<'_>) {
         let mut holders = std::mem::take(&mut self.holders);
         for (agent, holder) in holders.iter_mut().filter(|(_, it)| it.is_briefed) {
             io.log.meter.count(price::OPERATION);
@@ -267,10 +267,10 @@ impl Leases {
             io.log.meter.count(all.len() / 4);
             let version = self.version;
             let all = &all[..];
-            agents.send(agent, &Briefing::Filters { version, all });
+            agents.send(agent, &AgentUpdate::Filters { version, all });
         }
         if let Some(asked_at) = asked_at {
-            agents.send(agent, &Briefing::Granted { asked_at });
+            agents.send(agent, &AgentUpdate::Granted { asked_at });
         }
     }
 

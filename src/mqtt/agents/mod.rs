@@ -11,7 +11,7 @@ use crate::sessions::Key;
 use crate::sessions::table::SessionTable;
 use crate::store_protocol::channel::{Channel, Frame, Kind, agent_subject};
 use crate::store_protocol::lease::CUT_OFF_SILENCE_MIN;
-use crate::store_protocol::records::{Briefing, News, Record};
+use crate::store_protocol::records::{AgentUpdate, ConnectionEvent, Record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -60,7 +60,7 @@ impl Agent {
 
     fn end_answer(&mut self) {
         if let Some((handle, reason, count)) = self.answer.take() {
-            self.channel.push(&News::Answer {
+            self.channel.push(&ConnectionEvent::Answer {
                 handle,
                 reason,
                 count,
@@ -103,7 +103,7 @@ impl Agents {
     pub(crate) fn receive(
         &mut self,
         frame: &Frame<'_>,
-        welcome: &Briefing<'_>,
+        welcome: &AgentUpdate<'_>,
         now: Now,
     ) -> Option<BTreeSet<Key>> {
         let agent = self

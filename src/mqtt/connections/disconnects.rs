@@ -72,12 +72,12 @@ impl Connections {
         core.sessions.return_shared(key, false);
         // The messages queued for its shared subscriptions may now go to another session store.
         core.sessions.wake_with_groups(key);
-        self.review_left(core, key, io);
+        self.review_offline(core, key, io);
     }
 
     /// Publishes an offline session's will or expires the session, if due, and schedules what
     /// remains.
-    fn review_left(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
+    fn review_offline(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
         // If the clock has stepped backwards, restart the delays rather than extend them by the
         // step.
         if let Some(durable) = &mut core.sessions[key].durable {
@@ -91,7 +91,7 @@ impl Connections {
             self.wills.publish_will_of(core, key, io);
             core.sessions.save(key, &mut io.log);
         }
-        core.sessions.plan_end(key, io.time);
+        core.sessions.schedule_expiry(key, io.time);
     }
 
     /// Ends a session permanently, and publishes any pending will.
@@ -134,7 +134,7 @@ impl Connections {
         match &core.sessions[key] {
             session if session.as_group().is_some() => core.sessions.wake(key),
             session if session.is_held() => self.await_renewal(core, key, time),
-            _ => core.sessions.plan_end(key, time),
+            _ => core.sessions.schedule_expiry(key, time),
         }
     }
 
@@ -164,7 +164,7 @@ impl Connections {
                 self.release(core, key, terms, will, io);
                 core.retained.late = None;
             } else {
-                self.review_left(core, key, io);
+                self.review_offline(core, key, io);
             }
         }
         Rest::Idle

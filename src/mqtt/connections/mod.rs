@@ -29,11 +29,11 @@ use crate::call_context::Io;
 use crate::core::Core;
 use crate::federation::shared_subscriptions::greet_peers;
 use crate::sessions::Key;
-use crate::store_protocol::records::{Added, Claim, Join, News, Note, Record};
+use crate::store_protocol::records::{Added, Claim, ConnectionEvent, Join, Note, Record};
 use crate::subscriptions::Subscriptions;
 use crate::wills::Wills;
 use pending_takeovers::Takeovers;
-use session_epochs::{Stamps, refuse_join};
+use session_epochs::{Stamps, reject_join};
 use spreading_backlog::LaggingSessions;
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::Rest;
@@ -112,8 +112,10 @@ impl Connections {
             None
         };
         if let Some(Reason(reason)) = refusal {
-            return core.agents.send(agent, &News::Dismissed { handle, reason });
-        } else if let Some(news) = join.and_then(|join| refuse_join(core, known, &claim, join)) {
+            return core
+                .agents
+                .send(agent, &ConnectionEvent::Dismissed { handle, reason });
+        } else if let Some(news) = join.and_then(|join| reject_join(core, known, &claim, join)) {
             return core.agents.send(agent, &news);
         }
         if let Some(key) = known.filter(|_| !is_same) {
@@ -127,7 +129,7 @@ impl Connections {
                 self.wills.expect_local_will(core, key, io);
             }
             let reason = Reason::TAKEN_OVER.0;
-            core.notify(key, |handle| News::Dismissed { handle, reason });
+            core.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
             let session = &core.sessions[key];
             let goes_on = is_kept && !claim.is_clean_start && session.terms.expiry_seconds > 0;
             if !goes_on {
@@ -195,7 +197,7 @@ impl Connections {
         for (subscription, _) in durable.flat_map(|durable| durable.subscriptions()) {
             subscription.write(&mut subscriptions);
         }
-        let granted = News::Granted {
+        let granted = ConnectionEvent::Granted {
             handle,
             store_id: core.partition.id,
             has_session,

@@ -12,7 +12,7 @@
 use crate::agents::Agents;
 use crate::core::Core;
 use crate::sessions::Key;
-use crate::store_protocol::records::{Claim, Join, News, Record, packed};
+use crate::store_protocol::records::{Claim, ConnectionEvent, Join, Record, packed};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -74,11 +74,13 @@ impl Takeovers {
         let reason = Reason::TAKEN_OVER.0;
         let deadline = if let Some(earlier) = self.remove(claim.id) {
             let handle = earlier.claim().handle;
-            core.agents
-                .send(earlier.agent, &News::Dismissed { handle, reason });
+            core.agents.send(
+                earlier.agent,
+                &ConnectionEvent::Dismissed { handle, reason },
+            );
             earlier.deadline
         } else if session.address.is_some() && session.will.is_some() {
-            core.notify(key, |handle| News::Dismissed { handle, reason });
+            core.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
             now.after(LEAVE_WAIT)
         } else {
             return false;

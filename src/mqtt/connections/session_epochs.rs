@@ -10,7 +10,7 @@
 use crate::call_context::Io;
 use crate::core::Core;
 use crate::sessions::{Key, Session};
-use crate::store_protocol::records::{Claim, Join, News, Stamp};
+use crate::store_protocol::records::{Claim, ConnectionEvent, Join, Stamp};
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// Width of the counter in a turn. The bits above it hold the first store's run number.
@@ -51,12 +51,12 @@ impl Stamps {
 
 /// Returns the rejection for a join that this store cannot grant. `known` is the session with the
 /// claim's client id.
-pub(super) fn refuse_join(
+pub(super) fn reject_join(
     core: &Core,
     known: Option<Key>,
     claim: &Claim<'_>,
     join: &Join<'_>,
-) -> Option<News<'static>> {
+) -> Option<ConnectionEvent<'static>> {
     let handle = claim.handle;
     let session = known.map(|key| &core.sessions[key]);
     let can_resume = |it: &Session| {
@@ -65,9 +65,9 @@ pub(super) fn refuse_join(
     };
     if session.is_some_and(|it| it.token != claim.token && it.stamp.turn > join.stamp.turn) {
         let Reason(reason) = Reason::TAKEN_OVER;
-        Some(News::Dismissed { handle, reason })
+        Some(ConnectionEvent::Dismissed { handle, reason })
     } else {
         let is_missing = !claim.is_clean_start && !session.is_some_and(can_resume);
-        is_missing.then_some(News::Missing { handle })
+        is_missing.then_some(ConnectionEvent::Missing { handle })
     }
 }

@@ -10,7 +10,7 @@ use crate::call_context::Io;
 use crate::core::Core;
 use crate::sessions::Key;
 use crate::store_protocol::layout::ids_of;
-use crate::store_protocol::records::{Grant, Lag, News, Record};
+use crate::store_protocol::records::{ConnectionEvent, Grant, Lag, Record};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -18,7 +18,7 @@ use trunkline_base::clock::Now;
 
 /// Polling interval for lagging sessions. Other members may drain a shared subscription's queue
 /// without waking them.
-const LAG_REVIEWED_EVERY: Duration = Duration::from_millis(250);
+const LAG_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(crate) struct LaggingSessions {
@@ -60,7 +60,7 @@ impl LaggingSessions {
         let lag = lag_of(core, key);
         if lag != Lag::None {
             self.keys.insert(key);
-            self.review_at = self.review_at.min(now.after(LAG_REVIEWED_EVERY));
+            self.review_at = self.review_at.min(now.after(LAG_POLL_INTERVAL));
         }
         Some(Grant {
             stamp,
@@ -78,7 +78,7 @@ impl LaggingSessions {
         (io.log.meter).count(price::LOOK_UP + core.sessions[key].in_flight().count());
         if lag_of(core, key) == Lag::None {
             self.keys.remove(&key);
-            core.notify(key, |handle| News::CaughtUp { handle });
+            core.notify(key, |handle| ConnectionEvent::CaughtUp { handle });
         }
     }
 
@@ -94,7 +94,7 @@ impl LaggingSessions {
         self.review_at = if self.keys.is_empty() {
             Now::NEVER
         } else {
-            io.time.now.after(LAG_REVIEWED_EVERY)
+            io.time.now.after(LAG_POLL_INTERVAL)
         };
     }
 }

@@ -3,15 +3,15 @@
 use crate::call_context::Io;
 use crate::core::Core;
 use crate::sessions::Key;
-use crate::store_protocol::records::{News, Note, Sent};
+use crate::store_protocol::records::{ConnectionEvent, Note, Sent};
 use trunkline_base::clock::Now;
 
-pub(crate) fn note_received(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>) {
+pub(crate) fn handle_pubrec(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>) {
     if let Some(sent) = in_flight(core, key, id, io).filter(|sent| !sent.is_released) {
         core.sessions.note(key, Note::Released { id });
         finish(core, key, &sent, io.time.now);
     }
-    core.notify(key, |handle| News::Release { handle, id });
+    core.notify(key, |handle| ConnectionEvent::Release { handle, id });
 }
 
 pub(crate) fn note_done(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>) {
@@ -29,7 +29,7 @@ fn finish(core: &mut Core, key: Key, sent: &Sent, now: Now) {
     let half = u64::from(session.terms.resend_millis) * 500_000;
     if session.due < now.nanos() + half || session.in_flight().next().is_none() {
         core.sessions.set_due(key, None);
-        core.sessions.plan_reminder(key, now);
+        core.sessions.schedule_resend(key, now);
     }
     core.sessions.wake(key);
 }

@@ -8,14 +8,14 @@
 //!   after its release.
 //! - Retained messages follow the messages that were queued before their subscription.
 
-use super::acks::{note_done, note_received};
+use super::acks::{handle_pubrec, note_done};
 use crate::call_context::Io;
 use crate::core::Core;
 use crate::failures::StoreFailure;
 use crate::messages::Removal;
 use crate::messages::stored_message::Loaded;
 use crate::sessions::{Key, Session, Subscribed};
-use crate::store_protocol::records::{Addition, Delivery, News, Note, Retain, Sent};
+use crate::store_protocol::records::{Addition, ConnectionEvent, Delivery, Note, Retain, Sent};
 use crate::store_protocol::stream_schema::RETAINED;
 use crate::subscriptions::scan_lifecycle::end_scan;
 use trunkline_base::budget::price;
@@ -212,9 +212,9 @@ fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now)
         let outgoing = core.sessions[key].outgoing.get_or_insert_default();
         outgoing.sizes.insert(id, bytes);
         outgoing.bytes += bytes;
-        core.sessions.plan_reminder(key, now);
+        core.sessions.schedule_resend(key, now);
     }
-    core.notify(key, |handle| News::Deliver {
+    core.notify(key, |handle| ConnectionEvent::Deliver {
         handle,
         delivery: Delivery { id, ..delivery },
     });
@@ -236,11 +236,11 @@ fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();
     outgoing.unsent -= 1;
     let is_reminder = outgoing.is_reminding;
-    core.sessions.plan_reminder(key, now);
+    core.sessions.schedule_resend(key, now);
     let Some(message) = message else {
         // The message is gone, but the client may have received it and be awaiting `PUBREL`.
         match sent.qos {
-            2 => note_received(core, key, id, io),
+            2 => handle_pubrec(core, key, id, io),
             _ => note_done(core, key, id, io),
         }
         return Step::Done;
@@ -273,7 +273,7 @@ fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
         properties: first.properties,
         content: message.content,
     };
-    core.notify(key, |handle| News::Deliver { handle, delivery });
+    core.notify(key, |handle| ConnectionEvent::Deliver { handle, delivery });
     let bytes = message.content.bytes();
     io.log.meter.count(bytes / price::COPIED);
     count_unmarked(core, key, bytes);
@@ -355,6 +355,6 @@ fn count_unmarked(core: &mut Core, key: Key, bytes: usize) {
     if outgoing.unmarked_bytes > max {
         outgoing.unmarked_bytes = 0;
         outgoing.awaits_drain = true;
-        core.notify(key, |handle| News::Mark { handle });
+        core.notify(key, |handle| ConnectionEvent::Mark { handle });
     }
 }

@@ -127,12 +127,12 @@ impl Handovers {
                     announce_queue(core, from, shared, false, io);
                 }
             }
-            Some(PeerMessage::Offer { offer }) => self.take_offer(core, from, &offer, io),
+            Some(PeerMessage::Offer { offer }) => self.handle_offer(core, from, &offer, io),
             Some(PeerMessage::Receipt {
                 id,
                 number,
                 is_taken,
-            }) => take_receipt(core, id, number, is_taken, io),
+            }) => handle_receipt(core, id, number, is_taken, io),
             // An unknown message from a later version.
             None => {}
         }
@@ -238,7 +238,7 @@ impl Handovers {
         Step::Idle
     }
 
-    fn take_offer(&mut self, core: &mut Core, from: u64, offer: &Offer<'_>, io: &mut Io<'_>) {
+    fn handle_offer(&mut self, core: &mut Core, from: u64, offer: &Offer<'_>, io: &mut Io<'_>) {
         let queue = (from, fnv_1a_64(offer.id));
         let number = offer.number;
         let known = self.receipts.find(queue, number);
@@ -293,7 +293,7 @@ fn store_offer(core: &mut Core, offer: &Offer<'_>, io: &mut Io<'_>) -> bool {
     shared.is_some()
 }
 
-fn take_receipt(core: &mut Core, id: &[u8], number: u64, is_taken: bool, io: &Io<'_>) {
+fn handle_receipt(core: &mut Core, id: &[u8], number: u64, is_taken: bool, io: &Io<'_>) {
     let is_shared = |key: &Key| core.sessions[*key].as_group().is_some();
     let Some(shared) = core.sessions.with_id(id).filter(is_shared) else {
         return;

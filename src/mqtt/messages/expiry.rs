@@ -146,7 +146,7 @@ impl Messages {
             }
             self.expiries.forget(sequence);
             if let Some(subject) = name.strip_prefix(QUEUED) {
-                self.take_out_of_queues(patterns, sessions, failures, subject, sequence, io);
+                self.remove_from_queues(patterns, sessions, failures, subject, sequence, io);
             } else if name.starts_with(RETAINED) {
                 // Removing the message cancels the retry.
                 self.expiries.plan(sequence, io.time.wall + RETRY_AFTER);
@@ -157,7 +157,7 @@ impl Messages {
         rest
     }
 
-    fn take_out_of_queues(
+    fn remove_from_queues(
         &mut self,
         patterns: &Patterns,
         sessions: &mut SessionTable,

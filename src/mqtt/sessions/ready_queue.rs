@@ -71,12 +71,12 @@ impl SessionTable {
         self.due.extend(at.map(|at| (at, key)));
     }
 
-    pub(crate) fn plan_end(&mut self, key: Key, time: Moment) {
+    pub(crate) fn schedule_expiry(&mut self, key: Key, time: Moment) {
         let date = self[key].ends().into_iter().flatten().min();
         self.set_due(key, date.map(|date| time.when(date).nanos().max(1)));
     }
 
-    pub(crate) fn plan_reminder(&mut self, key: Key, now: Now) {
+    pub(crate) fn schedule_resend(&mut self, key: Key, now: Now) {
         let session = &self[key];
         let wait = u64::from(session.terms.resend_millis) * 1_000_000;
         if session.due == 0 && wait > 0 && session.in_flight().next().is_some() {

@@ -13,7 +13,7 @@ pub(crate) const OFFERED_MAX: usize = 128;
 /// without members then ends, after about a minute in total.
 pub(crate) const QUESTIONS_MAX: u32 = 5;
 /// After this many receipt timeouts, an offer's messages may go to another session store.
-const SILENCES_MAX: u32 = 4;
+const RECEIPT_TIMEOUTS_MAX: u32 = 4;
 
 /// A shared subscription's view of other session stores. Not persisted in the log.
 #[derive(Debug, Default)]
@@ -130,7 +130,7 @@ impl SessionTable {
         let would_take = if is_open && store_id == handover.offered_to {
             // Only a receipt from that store can reveal whether it has the messages.
             true
-        } else if is_open && handover.silences < SILENCES_MAX && !is_last_chance {
+        } else if is_open && handover.silences < RECEIPT_TIMEOUTS_MAX && !is_last_chance {
             false
         } else {
             is_served || is_deserted

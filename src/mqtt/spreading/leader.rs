@@ -25,7 +25,7 @@ use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::errors;
 
 /// How long a request for more stores stays valid. An agent repeats it every second.
-const WISH_LASTS: Duration = Duration::from_secs(5);
+const SPREAD_REQUEST_TTL: Duration = Duration::from_secs(5);
 /// If the requesting agent has no channel yet, how long new channels are held back for the
 /// spreading, which would otherwise interrupt their devices.
 const HOLD_MAX: Duration = Duration::from_secs(3);
@@ -33,8 +33,8 @@ const CREATE_EVERY: Duration = Duration::from_secs(1);
 /// If the account's limits are not reported within this time, the streams are created anyway.
 const LIMITS_WAIT: Duration = Duration::from_secs(1);
 const ACCOUNT_INFO: &str = "io.nats.jetstream.api.v1.account_info_response";
-const REPORT_LASTS: Duration = Duration::from_secs(2);
-const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(15);
+const REPORT_TTL: Duration = Duration::from_secs(2);
+const PAUSE_AFTER_REJECTION: Duration = Duration::from_secs(15);
 /// JetStream's error code while it has no leader.
 const NOT_AVAILABLE: u16 = 10_008;
 
@@ -76,7 +76,7 @@ impl SpreadLeader {
     /// The additional stores below `count` that have not reported recently.
     fn silent(&self, count: u8, now: Now) -> Stores {
         let reports = self.reports.iter();
-        let heard = reports.filter(|(_, (_, at))| now.since(*at) < REPORT_LASTS);
+        let heard = reports.filter(|(_, (_, at))| now.since(*at) < REPORT_TTL);
         heard.fold(before(count) & !1, |rest, (index, _)| rest & !(1 << index))
     }
 
@@ -93,7 +93,7 @@ impl SpreadLeader {
 
 impl Spreading {
     /// Handles an agent's request for `count` stores, which comes from its server's configuration.
-    pub(crate) fn take_wish(&mut self, core: &Core, agent: u64, count: u8, now: Now) {
+    pub(crate) fn handle_spread_request(&mut self, core: &Core, agent: u64, count: u8, now: Now) {
         let place = &core.partition;
         let is_higher = (place.state.count + 1..=SESSION_STORES_MAX).contains(&count);
         if place.index > 0 || !place.is_serving() || !is_higher {
@@ -128,7 +128,7 @@ impl Spreading {
 
     /// Handles JetStream's response to an account info request, or to the creation of an additional
     /// stream.
-    pub(crate) fn take_api_answer(
+    pub(crate) fn handle_api_response(
         &mut self,
         core: &mut Core,
         answer: &[u8],
@@ -146,7 +146,7 @@ impl Spreading {
             wish.for_each(|wish| wish.is_allowed = true);
             self.has_news = true;
         } else if *code == errors::REQUIRED_API_LEVEL.err_code {
-            self.put_wish_off(
+            self.postpone_spread(
                 core,
                 "a server of the cluster is down, or runs an earlier release",
                 now,
@@ -155,7 +155,7 @@ impl Spreading {
             .as_str()
             .filter(|_| *code != NOT_AVAILABLE)
         {
-            self.put_wish_off(core, why, now);
+            self.postpone_spread(core, why, now);
         }
     }
 
@@ -171,18 +171,18 @@ impl Spreading {
         let needed = tier["streams"].as_u64().unwrap_or(0) + missing.count() as u64;
         let max = tier["limits"]["max_streams"].as_u64();
         if max.is_some_and(|max| max > 0 && needed > max) {
-            self.put_wish_off(core, "maximum number of streams reached", now);
+            self.postpone_spread(core, "maximum number of streams reached", now);
         } else {
             wish.creates_from = Some(now);
             self.has_news = true;
         }
     }
 
-    fn put_wish_off(&mut self, core: &mut Core, why: &str, now: Now) {
+    fn postpone_spread(&mut self, core: &mut Core, why: &str, now: Now) {
         let wish = self.leader.wish.as_mut();
         if let Some(wish) = wish.filter(|it| it.paused_until <= now) {
             wish.holds_until = now;
-            wish.paused_until = now.after(PAUSE_AFTER_REFUSAL);
+            wish.paused_until = now.after(PAUSE_AFTER_REJECTION);
             wish.creates_from = None;
             let count = wish.count;
             core.output.warn(format!(
@@ -191,7 +191,7 @@ impl Spreading {
         }
     }
 
-    pub(super) fn take_report(&mut self, core: &mut Core, report: Report, io: &Io<'_>) {
+    pub(super) fn handle_report(&mut self, core: &mut Core, report: Report, io: &Io<'_>) {
         if !(1..SESSION_STORES_MAX).contains(&report.index) {
             return;
         }
@@ -236,7 +236,7 @@ impl Spreading {
             (core.output.notices).push_back(format!("is now spread over {count} session stores"));
         }
         self.leader.sender = Some(plan.sender).filter(|it| *it != NO_SENDER);
-        self.follow_plan(core, connections, &plan, io);
+        self.apply_plan(core, connections, &plan, io);
         self.send_plan(core, before(plan.target), plan.count < plan.target, io);
     }
 
@@ -295,16 +295,16 @@ impl Spreading {
         let now = io.time.now;
         leader
             .wish
-            .take_if(|it| now.since(it.heard_at) > WISH_LASTS);
+            .take_if(|it| now.since(it.heard_at) > SPREAD_REQUEST_TTL);
         let silent = leader.silent(leader.wish.as_ref()?.count, now);
         let wish = leader.wish.as_mut()?;
         let target = wish.count;
         let is_allowed = wish.is_allowed;
         if now < wish.paused_until {
-            return Some(WISH_LASTS);
+            return Some(SPREAD_REQUEST_TTL);
         } else if !io.may_grow || io.room < io.log.bytes() {
             // During the transfer, retained messages take up twice their space.
-            self.put_wish_off(core, "it has less room left than it uses", now);
+            self.postpone_spread(core, "it has less room left than it uses", now);
         } else if is_allowed && silent == 0 {
             leader.wish = None;
             self.decide(

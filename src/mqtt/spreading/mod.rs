@@ -137,7 +137,7 @@ impl Spreading {
     }
 
     /// Handles a message from another store of the account. The store must run afterwards.
-    pub(crate) fn take_from_sibling(
+    pub(crate) fn handle_sibling_message(
         &mut self,
         core: &mut Core,
         copies: &mut WaitingCopies,
@@ -157,7 +157,7 @@ impl Spreading {
                 self.has_news = true;
             }
             Some(Sibling::Report { report }) if core.partition.index == 0 => {
-                self.take_report(core, report, io);
+                self.handle_report(core, report, io);
             }
             Some(Sibling::Copy { content }) => copies.keep_copy(core, content),
             _ => {}
@@ -203,7 +203,7 @@ impl Spreading {
         let is_first_run = self.repeat_at == Now::NEVER;
         let plan = self.plan.take();
         if let Some(plan) = &plan {
-            self.follow_plan(core, connections, plan, io);
+            self.apply_plan(core, connections, plan, io);
         }
         let is_serving = core.partition.is_serving();
         if plan.is_some_and(|it| it.wants_report) {
@@ -218,7 +218,7 @@ impl Spreading {
         }
     }
 
-    fn follow_plan(
+    fn apply_plan(
         &mut self,
         core: &mut Core,
         connections: &mut Connections,

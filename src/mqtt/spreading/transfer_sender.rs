@@ -79,7 +79,7 @@ impl Spreading {
     }
 
     /// Handles a frame from a new store. The store must run afterwards.
-    pub(crate) fn take_from_receiver(&mut self, bytes: &[u8], now: Now) {
+    pub(crate) fn handle_receiver_frame(&mut self, bytes: &[u8], now: Now) {
         let (Some(transfer), Some(frame)) = (&mut self.transfer, Frame::read(bytes)) else {
             return;
         };

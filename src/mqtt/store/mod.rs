@@ -79,7 +79,7 @@ impl SessionStore {
             .run(&mut self.core, &mut self.connections, io);
         self.connections.wills.review_overdraft(io);
         self.connections.review_agents(&mut self.core, io);
-        rest = rest.or(self.follow_requests(io));
+        rest = rest.or(self.process_requests(io));
         let is_serving = self.core.partition.is_serving();
         if is_serving {
             rest = rest
@@ -161,12 +161,12 @@ impl SessionStore {
     }
 
     /// Handles a message from another JetStream. [`SessionStore::run`] must be called afterwards.
-    pub fn take_copy(&mut self, copy: Content<'_>, io: &mut Io<'_>) {
+    pub fn handle_copy(&mut self, copy: Content<'_>, io: &mut Io<'_>) {
         if !self.is_loaded() {
             return;
         }
         if !copy.subject.starts_with(PEERS.as_bytes()) {
-            self.copies.take_copy(&mut self.core, copy, io);
+            self.copies.handle_copy(&mut self.core, copy, io);
         } else if self.core.partition.is_serving()
             && Envelope::read(copy.headers).store_id != self.core.partition.id
         {
@@ -181,10 +181,10 @@ impl SessionStore {
 
     /// Handles a message from another store of the account. [`SessionStore::run`] must be called
     /// afterwards.
-    pub fn take_from_sibling(&mut self, payload: &[u8], io: &mut Io<'_>) {
+    pub fn handle_sibling_message(&mut self, payload: &[u8], io: &mut Io<'_>) {
         if self.is_loaded() {
             self.spreading
-                .take_from_sibling(&mut self.core, &mut self.copies, payload, io);
+                .handle_sibling_message(&mut self.core, &mut self.copies, payload, io);
         }
     }
 

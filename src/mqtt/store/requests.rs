@@ -4,12 +4,12 @@ use super::SessionStore;
 use crate::agents::send_reset;
 use crate::call_context::Io;
 use crate::connections::Arrival;
-use crate::delivery::acks::{note_done, note_received};
+use crate::delivery::acks::{handle_pubrec, note_done};
 use crate::publish::{inject, publish, store_unanswered};
 use crate::retained::Late;
 use crate::spreading::transfer_receiver::{finish_transfer, take_retained, take_session};
 use crate::store_protocol::channel::{Frame, Kind};
-use crate::store_protocol::records::{Briefing, Record, Request};
+use crate::store_protocol::records::{AgentUpdate, Record, Request};
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::Rest;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
@@ -21,13 +21,13 @@ impl SessionStore {
             return;
         };
         match frame.kind {
-            Kind::Data | Kind::Beat | Kind::Reset => self.take_frame(frame, io),
+            Kind::Data | Kind::Beat | Kind::Reset => self.handle_frame(frame, io),
             Kind::Open | Kind::OpenSpread => {
                 if self.spreading.admits(&mut self.core, &frame, io) {
-                    self.take_frame(frame.as_open(), io);
+                    self.handle_frame(frame.as_open(), io);
                 }
             }
-            Kind::Wish => self.spreading.take_wish(
+            Kind::Wish => self.spreading.handle_spread_request(
                 &self.core,
                 frame.agent,
                 frame.record().unwrap_or(0),
@@ -44,11 +44,11 @@ impl SessionStore {
             && self.is_loaded()
             && self.core.partition.is_receiving()
         {
-            self.take_frame(frame, io);
+            self.handle_frame(frame, io);
         }
     }
 
-    fn take_frame(&mut self, frame: Frame<'_>, io: &mut Io<'_>) {
+    fn handle_frame(&mut self, frame: Frame<'_>, io: &mut Io<'_>) {
         let id = frame.agent;
         let now = io.time.now;
         let known = self.core.agents.generation_of(id);
@@ -59,7 +59,7 @@ impl SessionStore {
         if self.core.agents.generation_of(id) == Some(frame.generation) {
             let store_id = self.core.partition.id;
             let witness = self.core.leases.witness;
-            let welcome = Briefing::Welcome { store_id, witness };
+            let welcome = AgentUpdate::Welcome { store_id, witness };
             match self.core.agents.receive(&frame, &welcome, now) {
                 Some(with_credit) => {
                     return with_credit
@@ -73,7 +73,7 @@ impl SessionStore {
     }
 
     /// Handles one slice of the pending requests.
-    pub(super) fn follow_requests(&mut self, io: &mut Io<'_>) -> Rest {
+    pub(super) fn process_requests(&mut self, io: &mut Io<'_>) -> Rest {
         let ids: Vec<u64> = self.core.agents.with_output.iter().copied().collect();
         let mut rest = Rest::Idle;
         for id in ids {
@@ -258,7 +258,7 @@ impl SessionStore {
                 .connections
                 .subscriptions
                 .unsubscribe(&mut self.core, key, group, pattern, io),
-            Request::Received { id, .. } => return note_received(&mut self.core, key, id, io),
+            Request::Received { id, .. } => return handle_pubrec(&mut self.core, key, id, io),
             Request::Done { id, .. } => return note_done(&mut self.core, key, id, io),
             Request::Resume { .. } => return self.core.sessions.resume(key),
             Request::Drained { in_flight_max, .. } if in_flight_max.0 > 0 => {

@@ -179,15 +179,15 @@ impl Service for MqttService {
         let io = &mut io_of(context);
         match StreamSubscription::Service(subscription) {
             _ if subscription.traffic == Traffic::Frames => return store.take(message.payload, io),
-            SIBLINGS => return store.take_from_sibling(message.payload, io),
+            SIBLINGS => return store.handle_sibling_message(message.payload, io),
             SENDERS => return store.take_transfer(message.payload, io),
             RECEIVERS => {
                 return store
                     .spreading
-                    .take_from_receiver(message.payload, io.time.now);
+                    .handle_receiver_frame(message.payload, io.time.now);
             }
             CREATIONS => {
-                return store.spreading.take_api_answer(
+                return store.spreading.handle_api_response(
                     &mut store.core,
                     message.payload,
                     replicas,
@@ -201,7 +201,7 @@ impl Service for MqttService {
             headers: message.headers,
             payload: message.payload,
         };
-        store.take_copy(copy, io);
+        store.handle_copy(copy, io);
     }
 
     fn stop(&mut self) {

@@ -9,7 +9,7 @@ use super::records::Layout;
 use super::stream_schema::STREAM;
 use std::ops::RangeInclusive;
 use trunkline_base::fnv::fnv_1a_64;
-use trunkline_configuration::config::mqtt::{FURTHER_STREAM_PREFIX, SESSION_STORES_MAX};
+use trunkline_configuration::config::mqtt::{EXTRA_STREAM_PREFIX, SESSION_STORES_MAX};
 use trunkline_protocols::protocol::mqtt::sparkplug;
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 
@@ -109,13 +109,13 @@ pub(crate) fn ids_of(index: Option<u8>) -> RangeInclusive<u16> {
 pub fn stream_of(index: u8) -> String {
     match index {
         0 => STREAM.to_owned(),
-        _ => format!("{FURTHER_STREAM_PREFIX}{index}"),
+        _ => format!("{EXTRA_STREAM_PREFIX}{index}"),
     }
 }
 
 /// The index of the session store that runs on the stream of this name.
 pub fn index_of(stream: &str) -> Option<u8> {
-    let further = trunkline_configuration::config::mqtt::further_store_of(stream);
+    let further = trunkline_configuration::config::mqtt::extra_store_index(stream);
     further.or_else(|| (stream == STREAM).then_some(0))
 }
 

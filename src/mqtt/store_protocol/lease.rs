@@ -8,7 +8,7 @@
 //! before it does at the session store.
 
 use super::channel::witness_subject;
-use super::records::{Briefing, QueuedFilter, Record, Request};
+use super::records::{AgentUpdate, QueuedFilter, Record, Request};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::budget::Meter;
@@ -89,31 +89,31 @@ impl Filters {
 }
 
 impl Lease {
-    pub fn handle_briefing(&mut self, briefing: Briefing<'_>) {
+    pub fn handle_briefing(&mut self, briefing: AgentUpdate<'_>) {
         match briefing {
-            Briefing::Welcome { store_id, witness } => {
+            AgentUpdate::Welcome { store_id, witness } => {
                 self.store_id = store_id;
                 self.witness = witness_subject(witness);
                 self.owes_confirmation = true;
             }
-            Briefing::Filters { version, all } => {
+            AgentUpdate::Filters { version, all } => {
                 self.filters = Some(Filters::read(all));
                 self.version = version;
                 self.owes_confirmation = true;
             }
-            Briefing::Added { version, filter } => {
+            AgentUpdate::Added { version, filter } => {
                 self.filters.iter_mut().for_each(|all| all.add(filter));
                 self.version = version;
                 self.owes_confirmation = true;
             }
-            Briefing::Removed { filter } => {
+            AgentUpdate::Removed { filter } => {
                 self.filters.iter_mut().for_each(|all| all.remove(filter));
             }
-            Briefing::Granted { asked_at } => {
+            AgentUpdate::Granted { asked_at } => {
                 self.until =
                     Now::from_duration(Duration::from_nanos(asked_at)).after(LEASE - MARGIN);
             }
-            Briefing::Barrier {} => {}
+            AgentUpdate::Barrier {} => {}
         }
     }
 

@@ -6,8 +6,8 @@
 //! it to its agent.
 //!
 //! Invariant: existing kinds and fields never change, because stored logs and other servers use
-//! them. Older versions skip a `Request` or `News` of a new kind, and any [`Added`] field. They
-//! cannot skip a `Note`, so new notes must be an [`Addition`].
+//! them. Older versions skip a `Request` or `ConnectionEvent` of a new kind, and any [`Added`]
+//! field. They cannot skip a `Note`, so new notes must be an [`Addition`].
 
 use trunkline_base::codec::{Put, Take};
 
@@ -72,8 +72,8 @@ impl<'a, T: Record<'a>> Record<'a> for Option<T> {
     }
 }
 
-/// An optional trailing field of a `Request` or `News`, which older versions neither write nor
-/// read.
+/// An optional trailing field of a `Request` or `ConnectionEvent`, which older versions neither
+/// write nor read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Added<T>(pub T);
 
@@ -347,7 +347,7 @@ record! {
     /// The state of a session in one of several stores.
     struct Grant<'a> {
         stamp: Stamp,
-        /// If there is a lag, [`News::CaughtUp`] is sent once it has cleared.
+        /// If there is a lag, [`ConnectionEvent::CaughtUp`] is sent once it has cleared.
         lag: Lag,
         /// The identifiers of the QoS 2 messages that the client has yet to release.
         accepted: &'a [u8],
@@ -419,7 +419,8 @@ record! {
 }
 
 record! {
-    /// A request from an agent. `Publish` through `Unsubscribe` each get one [`News::Answer`].
+    /// A request from an agent. `Publish` through `Unsubscribe` each get one
+    /// [`ConnectionEvent::Answer`].
     ///
     /// `made_at` is the wall-clock time of a request that had to wait for its channel, or 0.
     enum Request {
@@ -438,13 +439,13 @@ record! {
             token: u64, id: u16, content: Content<'a>, reply: Added<&'a [u8]>, made_at: Added<u64>
         },
         Release = 3 { token: u64, id: u16 },
-        /// With `wants_retained`, [`News::Scanned`] follows the retained messages.
+        /// With `wants_retained`, [`ConnectionEvent::Scanned`] follows the retained messages.
         Subscribe = 4 { token: u64, subscription: Subscription<'a>, wants_retained: bool },
         Unsubscribe = 5 { token: u64, group: &'a [u8], pattern: &'a [u8] },
         /// The client sent `PUBREC` for a delivery.
         Received = 6 { token: u64, id: u16 },
         Done = 7 { token: u64, id: u16 },
-        /// The connection can take more: it has drained up to a [`News::Mark`] or, if
+        /// The connection can take more: it has drained up to a [`ConnectionEvent::Mark`] or, if
         /// `in_flight_max` is not 0, has a new limit.
         Drained = 8 { token: u64, in_flight_max: Added<u16> },
         /// A NATS client asks the session store to store and publish a message. `is_unheard` means
@@ -454,7 +455,7 @@ record! {
             reply: &'a [u8], content: Content<'a>, is_unheard: Added<bool>, made_at: Added<u64>
         },
         /// The agent confirms this version of the filters. With `asked_at`, a time on its own
-        /// clock, it also requests a lease. Valid only after [`Briefing::Welcome`].
+        /// clock, it also requests a lease. Valid only after [`AgentUpdate::Welcome`].
         Renew = 10 { version: u64, asked_at: Option<u64> },
         /// A claim at an additional store. It has a clean start unless the first store had the
         /// session.
@@ -467,7 +468,8 @@ record! {
         GiveSession = 14 { from: u8, transferred: TransferredSession<'a> },
         GiveRetained = 15 { from: u8, content: Content<'a> },
         Given = 16 { from: u8 },
-        /// The response to [`Briefing::Barrier`]. The first one on a channel opts in to barriers.
+        /// The response to [`AgentUpdate::Barrier`]. The first one on a channel opts in to
+        /// barriers.
         PassBarrier = 17 {},
     }
 }
@@ -482,9 +484,9 @@ record! {
 }
 
 record! {
-    /// A message from the session store to the agent itself. It shares the channel with [`News`],
-    /// so the kinds are disjoint.
-    enum Briefing {
+    /// A message from the session store to the agent itself. It shares the channel with
+    /// [`ConnectionEvent`], so the kinds are disjoint.
+    enum AgentUpdate {
         /// The first record on a channel. `witness` identifies this run of the session store.
         Welcome = 64 { store_id: u64, witness: u64 },
         /// `all` is a sequence of [`QueuedFilter`] records, and replaces the previous filters.
@@ -511,11 +513,11 @@ record! {
 
 record! {
     /// A message from the session store to a connection.
-    enum News {
+    enum ConnectionEvent {
         /// Grants a claim. `subscriptions` is a sequence of [`Subscription`] records. `scans` is
         /// the number of scans inherited from an earlier connection, each of which ends with
-        /// [`News::Scanned`]. `can_queue` means that the session store supports the subscription
-        /// option that requests a queue. `grant` is set if there are several stores.
+        /// [`ConnectionEvent::Scanned`]. `can_queue` means that the session store supports the
+        /// subscription option that requests a queue. `grant` is set if there are several stores.
         Granted = 0 {
             handle: u64, store_id: u64, has_session: bool, scans: u32, subscriptions: &'a [u8],
             can_queue: Added<bool>, grant: Added<Option<Grant<'a>>>
@@ -590,18 +592,18 @@ impl Content<'_> {
     }
 }
 
-impl News<'_> {
+impl ConnectionEvent<'_> {
     pub fn handle(&self) -> u64 {
-        let (News::Granted { handle, .. }
-        | News::Dismissed { handle, .. }
-        | News::Answer { handle, .. }
-        | News::Deliver { handle, .. }
-        | News::Release { handle, .. }
-        | News::Join { handle, .. }
-        | News::Mark { handle }
-        | News::Missing { handle }
-        | News::CaughtUp { handle }
-        | News::Scanned { handle }) = *self;
+        let (ConnectionEvent::Granted { handle, .. }
+        | ConnectionEvent::Dismissed { handle, .. }
+        | ConnectionEvent::Answer { handle, .. }
+        | ConnectionEvent::Deliver { handle, .. }
+        | ConnectionEvent::Release { handle, .. }
+        | ConnectionEvent::Join { handle, .. }
+        | ConnectionEvent::Mark { handle }
+        | ConnectionEvent::Missing { handle }
+        | ConnectionEvent::CaughtUp { handle }
+        | ConnectionEvent::Scanned { handle }) = *self;
         handle
     }
 }

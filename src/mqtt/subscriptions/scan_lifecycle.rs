@@ -4,7 +4,7 @@ use crate::call_context::Io;
 use crate::core::Core;
 use crate::sessions::retained_scan::RetainedScan;
 use crate::sessions::{Key, Subscribed};
-use crate::store_protocol::records::{Addition, News, Subscription};
+use crate::store_protocol::records::{Addition, ConnectionEvent, Subscription};
 
 /// Starts a scan, replacing any scans for the same pattern that an earlier connection left.
 pub(super) fn begin_scan(core: &mut Core, key: Key, subscription: Subscription<'_>, io: &Io<'_>) {
@@ -29,7 +29,7 @@ pub(super) fn begin_scan(core: &mut Core, key: Key, subscription: Subscription<'
     for _ in 0..replaced {
         core.sessions
             .note_addition(key, &Addition::ScanEnded { pattern });
-        core.notify(key, |handle| News::Scanned { handle });
+        core.notify(key, |handle| ConnectionEvent::Scanned { handle });
     }
     core.sessions.wake(key);
 }
@@ -45,5 +45,5 @@ pub(crate) fn end_scan(core: &mut Core, key: Key) {
         }
         None => drop(scans.pop_front()),
     }
-    core.notify(key, |handle| News::Scanned { handle });
+    core.notify(key, |handle| ConnectionEvent::Scanned { handle });
 }

@@ -13,7 +13,7 @@ use crate::core::Core;
 use crate::federation::shared_subscriptions::{ALL, send_to_peer};
 use crate::sessions::table::SessionTable;
 use crate::sessions::{Key, Text, group_id};
-use crate::store_protocol::records::{News, PeerMessage, packed};
+use crate::store_protocol::records::{ConnectionEvent, PeerMessage, packed};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
 
@@ -124,7 +124,7 @@ impl UnqueuedMembers {
 }
 
 fn invite(core: &mut Core, key: Key, group: &[u8], pattern: &[u8]) {
-    core.notify(key, |handle| News::Join {
+    core.notify(key, |handle| ConnectionEvent::Join {
         handle,
         group,
         pattern,

@@ -18,7 +18,7 @@ use trunkline_configuration::config::{LogFormat, Options};
 
 /// Formats log lines.
 #[derive(Debug)]
-pub(super) struct Form {
+pub(super) struct LineFormatter {
     pub(super) pid: u32,
     /// `None` if lines have no timestamp.
     pub(super) stamp: Option<Stamp>,
@@ -28,10 +28,10 @@ pub(super) struct Form {
     pub(super) format: LogFormat,
 }
 
-impl Form {
+impl LineFormatter {
     /// Creates the formatter that `options` specify for `output`.
-    pub(super) fn new(output: &Output, options: &Options) -> Form {
-        Form {
+    pub(super) fn new(output: &Output, options: &Options) -> LineFormatter {
+        LineFormatter {
             pid: std::process::id(),
             stamp: options.logtime.then(|| Stamp::new(options.logtime_utc)),
             coloured: matches!(output, Output::Stderr) && std::io::stderr().is_terminal(),

@@ -95,7 +95,7 @@ impl LogFile {
     }
 
     /// Reopens the path, which may now refer to a different file.
-    pub(super) fn opened_anew(&self) -> Result<LogFile, LogStartError> {
+    pub(super) fn reopened(&self) -> Result<LogFile, LogStartError> {
         LogFile::open(&self.path, self.size_limit, self.files_max)
     }
 
@@ -263,7 +263,7 @@ impl LogFile {
             let Ok(name) = entry.file_name().into_string() else {
                 continue;
             };
-            let is_backup = name.strip_prefix(&own).is_some_and(is_moment);
+            let is_backup = name.strip_prefix(&own).is_some_and(is_rotation_timestamp);
             if is_backup && !entry.file_type()?.is_dir() {
                 names.push(name);
             }
@@ -274,7 +274,7 @@ impl LogFile {
 }
 
 /// Whether `text` is a rotation timestamp: `2006.01.02.15.04.05`, optionally with a fraction.
-fn is_moment(text: &str) -> bool {
+fn is_rotation_timestamp(text: &str) -> bool {
     let parts: Vec<&str> = text.split('.').collect();
     let is_number =
         |part: &&str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
@@ -314,7 +314,7 @@ mod tests {
             "2026.01.02.15.04.05",
             "0001.12.31.23.59.59.0",
         ] {
-            assert!(is_moment(text), "{text}");
+            assert!(is_rotation_timestamp(text), "{text}");
         }
         for text in [
             "",
@@ -331,7 +331,7 @@ mod tests {
             "2026.01.02.15.04.+5.1",
             "99999.01.02.15.04.05.1",
         ] {
-            assert!(!is_moment(text), "{text}");
+            assert!(!is_rotation_timestamp(text), "{text}");
         }
     }
 }

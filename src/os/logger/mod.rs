@@ -27,7 +27,7 @@ mod writer;
 
 use entry::Entry;
 pub use error::LogStartError;
-use line::Form;
+use line::LineFormatter;
 use output::Output;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -42,7 +42,7 @@ use writer::Writer;
 /// A handle to the log. Clones share one queue and one thread.
 #[derive(Clone, Debug)]
 pub struct Logger {
-    queue: SyncSender<Order>,
+    queue: SyncSender<LogCommand>,
     shared: Arc<Shared>,
     /// The shard that logs through this handle.
     shard: Option<ShardId>,
@@ -67,7 +67,7 @@ impl Logger {
             shard: None,
         };
         logger.set_levels(options.debug, options.trace);
-        let form = Form::new(&output, options);
+        let form = LineFormatter::new(&output, options);
         let writer = Writer::new(orders, shared, output, form);
         let spawned = thread::Builder::new()
             .name("log".to_owned())
@@ -116,14 +116,14 @@ impl Logger {
             shard: self.shard,
             record,
         };
-        if !fits || self.queue.try_send(Order::Line(entry)).is_err() {
+        if !fits || self.queue.try_send(LogCommand::Line(entry)).is_err() {
             self.shared
                 .queued_bytes
                 .fetch_sub(length, Ordering::Relaxed);
             self.shared.drop_lines(1);
             // Wakes the thread, so that it reports the loss even if this was the last line. A full
             // queue needs no wake-up.
-            let _ = self.queue.try_send(Order::Wake);
+            let _ = self.queue.try_send(LogCommand::Wake);
         }
     }
 
@@ -140,7 +140,7 @@ impl Logger {
     pub fn reopen(&self) {
         self.shared.reopen.store(true, Ordering::Release);
         // A full queue needs no wake-up: the thread checks the flag after the next line.
-        let _ = self.queue.try_send(Order::Wake);
+        let _ = self.queue.try_send(LogCommand::Wake);
     }
 
     /// Opens the log that new options describe, for a later [`Logger::change`]. Has no effect on
@@ -150,7 +150,7 @@ impl Logger {
     /// If the log file or syslog cannot be opened, worded as in nats-server.
     pub fn prepare(options: &Options) -> Result<LogChange, LogStartError> {
         let output = Output::open(options)?;
-        let form = Form::new(&output, options);
+        let form = LineFormatter::new(&output, options);
         Ok(LogChange {
             to: Box::new((output, form)),
             debug: options.debug,
@@ -165,7 +165,7 @@ impl Logger {
     pub fn change(&self, change: LogChange) {
         self.set_levels(change.debug, change.trace);
         let deadline = Instant::now() + CHANGE_WAIT_MAX;
-        let mut order = Order::Change(change.to);
+        let mut order = LogCommand::Change(change.to);
         while let Err(TrySendError::Full(back)) = self.queue.try_send(order) {
             if Instant::now() >= deadline {
                 return;
@@ -182,7 +182,7 @@ impl Logger {
     pub fn flush_and_stop(&self) {
         let deadline = Instant::now() + STOP_WAIT_MAX;
         let (written, done) = sync_channel(1);
-        let mut order = Order::Stop(written);
+        let mut order = LogCommand::Stop(written);
         loop {
             match self.queue.try_send(order) {
                 Ok(()) => break,
@@ -198,7 +198,7 @@ impl Logger {
 /// A log output that is open but not yet in use.
 #[derive(Debug)]
 pub struct LogChange {
-    to: Box<(Output, Form)>,
+    to: Box<(Output, LineFormatter)>,
     debug: bool,
     trace: bool,
 }
@@ -224,12 +224,12 @@ impl Shared {
 }
 
 #[derive(Debug)]
-enum Order {
+enum LogCommand {
     Line(Entry),
     /// Makes the thread check the shared flags and counters.
     Wake,
     /// Switches to another output or format.
-    Change(Box<(Output, Form)>),
+    Change(Box<(Output, LineFormatter)>),
     /// Writes all earlier lines, replies, and stops the thread.
     Stop(SyncSender<()>),
 }

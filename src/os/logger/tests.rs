@@ -6,7 +6,7 @@ use super::*;
 use std::fs;
 use std::path::{Path, PathBuf};
 use trunkline_base::ids::ClientNumber;
-use trunkline_base::log::{About, Line, Party};
+use trunkline_base::log::{About, ClientIdentity, Line};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::LogFormat;
 
@@ -29,8 +29,8 @@ fn info(logger: &Logger, text: &str) {
     logger.log(Record::new(Level::Info, text));
 }
 
-fn form(format: LogFormat) -> Form {
-    Form {
+fn form(format: LogFormat) -> LineFormatter {
+    LineFormatter {
         pid: 42,
         stamp: Some(Stamp::new(true)),
         coloured: false,
@@ -39,7 +39,7 @@ fn form(format: LogFormat) -> Form {
     }
 }
 
-fn line(form: &mut Form, shard: Option<ShardId>, record: Record) -> String {
+fn line(form: &mut LineFormatter, shard: Option<ShardId>, record: Record) -> String {
     let mut block = String::new();
     let when = SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 12_345_678);
     let entry = Entry {
@@ -54,7 +54,8 @@ fn line(form: &mut Form, shard: Option<ShardId>, record: Record) -> String {
 #[test]
 fn lines_look_like_those_of_nats_server() {
     let mut form = form(LogFormat::Text);
-    let line = |form: &mut Form, level, text: &str| line(form, None, Record::new(level, text));
+    let line =
+        |form: &mut LineFormatter, level, text: &str| line(form, None, Record::new(level, text));
     assert_eq!(
         line(&mut form, Level::Info, "Server is ready"),
         "[42] 2001/09/09 01:46:40.012345 [INF] Server is ready\n"
@@ -94,7 +95,7 @@ fn lines_may_be_json() {
         )
     );
     let shown = "\"v1:go:name\" - \"ACME/user:bob\"";
-    let party = Party::new(shown, "v1:go:name", "ACME", "bob");
+    let party = ClientIdentity::new(shown, "v1:go:name", "ACME", "bob");
     let prefix = "127.0.0.1:5 - cid:7 - \"v1:go:name\" - \"ACME/user:bob\" - ";
     let about = |party| About {
         number: ClientNumber(7),
@@ -342,7 +343,7 @@ fn a_stuck_reader_does_not_delay_other_threads() {
     let directory = directory("stuck");
     let path = directory.join("log");
     let output = Output::File(LogFile::open(&path, 0, 0).unwrap());
-    let form = Form {
+    let form = LineFormatter {
         pid: 1,
         stamp: None,
         coloured: false,

@@ -13,10 +13,10 @@
 )]
 
 use super::entry::Entry;
-use super::line::Form;
+use super::line::LineFormatter;
 use super::log_file::Rotation;
 use super::output::{BLOCK_BYTES_MAX, Output};
-use super::{Order, Shared};
+use super::{LogCommand, Shared};
 use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,10 +27,10 @@ use trunkline_base::log::{Level, Record};
 
 /// The state of the thread.
 pub(super) struct Writer {
-    orders: Receiver<Order>,
+    orders: Receiver<LogCommand>,
     shared: Arc<Shared>,
     output: Output,
-    form: Form,
+    form: LineFormatter,
     /// The lines batched for the next write.
     block: String,
     /// Why lines were lost since the last report, if the reason was not a full queue.
@@ -41,10 +41,10 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn new(
-        orders: Receiver<Order>,
+        orders: Receiver<LogCommand>,
         shared: Arc<Shared>,
         output: Output,
-        form: Form,
+        form: LineFormatter,
     ) -> Writer {
         Writer {
             orders,
@@ -58,24 +58,24 @@ impl Writer {
     }
 
     pub(super) fn run(mut self) {
-        self.greet_file();
+        self.announce_pending_rotation();
         while let Ok(order) = self.orders.recv() {
             let mut next = Ok(order);
             let stop = loop {
                 match next {
-                    Ok(Order::Line(entry)) => {
+                    Ok(LogCommand::Line(entry)) => {
                         self.shared
                             .queued_bytes
                             .fetch_sub(entry.record.text.len(), Ordering::Relaxed);
                         self.take(&entry);
                     }
-                    Ok(Order::Wake) => {}
-                    Ok(Order::Change(to)) => {
+                    Ok(LogCommand::Wake) => {}
+                    Ok(LogCommand::Change(to)) => {
                         self.write_block();
                         (self.output, self.form) = *to;
-                        self.greet_file();
+                        self.announce_pending_rotation();
                     }
-                    Ok(Order::Stop(written)) => break Some(written),
+                    Ok(LogCommand::Stop(written)) => break Some(written),
                     Err(TryRecvError::Empty | TryRecvError::Disconnected) => break None,
                 }
                 let reopen = self.shared.reopen.swap(false, Ordering::Acquire);
@@ -191,10 +191,10 @@ impl Writer {
             self.say(Level::Info, "File log re-open ignored, not a file logger");
             return;
         };
-        match file.opened_anew() {
+        match file.reopened() {
             Ok(opened) => {
                 *file = opened;
-                self.greet_file();
+                self.announce_pending_rotation();
                 self.say(Level::Info, "File log re-opened");
             }
             Err(error) => {
@@ -204,7 +204,7 @@ impl Writer {
     }
 
     /// If a newly opened file is already over its limit, logs that it is about to be rotated.
-    fn greet_file(&mut self) {
+    fn announce_pending_rotation(&mut self) {
         if matches!(&self.output, Output::File(file) if file.is_due()) {
             self.say(Level::Info, "Rotating logfile...");
         }

@@ -94,7 +94,7 @@ pub fn for_shards(shards: u8, pin: Pin) -> Result<Vec<Core>, Unpinned> {
 
 /// Assigns a core to each running thread, preferring the core that the scheduler has put it on.
 /// Returns `None` if there are too few cores.
-pub fn where_they_are(threads: &[ThreadId]) -> Option<Vec<Core>> {
+pub fn assign_current_cores(threads: &[ThreadId]) -> Option<Vec<Core>> {
     let current: Vec<_> = threads.iter().map(|thread| thread.last_core()).collect();
     place(&current)
 }

@@ -38,7 +38,7 @@ pub fn available() -> MemoryBudget {
 /// Disables transparent huge pages for the process. With them, touching one byte can commit 2 MiB
 /// that no budget accounts for, and an idle shard takes 10 MiB. Call this before the first
 /// allocation.
-pub fn refuse_huge_pages() {
+pub fn disable_huge_pages() {
     // Fails if the kernel has no transparent huge pages.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }

@@ -53,7 +53,7 @@ pub fn ask_for_short_slices() {
 }
 
 /// Lowers the calling thread's priority, if the kernel allows it.
-pub fn be_polite(niceness: i32) {
+pub fn lower_priority(niceness: i32) {
     if granted().niceness {
         // On Linux, a thread id can be used as a process id here. On failure, the priority stays
         // unchanged.

@@ -78,20 +78,20 @@ impl ConnectOptions {
     ///
     /// # Errors
     /// If `json` is not an object with fields of the right types. The options are then unchanged.
-    pub fn merge(&mut self, json: &[u8]) -> Result<(), NotConnect> {
+    pub fn merge(&mut self, json: &[u8]) -> Result<(), InvalidConnect> {
         let text = String::from_utf8_lossy(json);
         let merged = self.merged(&text);
         *self = merged.or_else(|_| self.merged(&without_unpaired_surrogates(&text)))?;
         Ok(())
     }
 
-    fn merged(&self, json: &str) -> Result<ConnectOptions, NotConnect> {
+    fn merged(&self, json: &str) -> Result<ConnectOptions, InvalidConnect> {
         let mut merged = self.clone();
         let mut reader = serde_json::Deserializer::from_str(json);
         let read = Merge(&mut merged)
             .deserialize(&mut reader)
             .and_then(|()| reader.end());
-        read.map_err(|error| NotConnect {
+        read.map_err(|error| InvalidConnect {
             category: error.classify(),
             column: error.column(),
         })?;
@@ -160,13 +160,13 @@ fn escape(text: &str) -> Option<u16> {
 
 /// The JSON of `CONNECT` is invalid. The error does not quote it, because it may contain secrets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotConnect {
+pub struct InvalidConnect {
     category: Category,
     /// The 1-based byte position of the error.
     column: usize,
 }
 
-impl fmt::Display for NotConnect {
+impl fmt::Display for InvalidConnect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.category {
             Category::Data => "a value of the wrong type",

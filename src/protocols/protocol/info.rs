@@ -136,7 +136,7 @@ struct Fields<'a> {
     api_lvl: u32,
 }
 
-/// The fields of [`Occasion::Connected`].
+/// The fields of [`InfoReason::Connected`].
 #[derive(Serialize)]
 struct Login<'a> {
     connect_info: bool,
@@ -148,7 +148,7 @@ struct Login<'a> {
 
 /// Why an `INFO` is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Occasion {
+pub enum InfoReason {
     /// The first line of the connection.
     Greeting,
     /// Something in the `INFO` has changed.
@@ -159,7 +159,7 @@ pub enum Occasion {
 
 /// The recipient of an `INFO`.
 #[derive(Clone, Copy, Debug)]
-pub struct Addressee<'a> {
+pub struct InfoRecipient<'a> {
     pub client_id: u64,
     /// `None` while only the address of its proxy is known.
     pub address: Option<IpAddr>,
@@ -224,7 +224,7 @@ impl ServerInfo {
     }
 
     /// Appends `INFO {…}\r\n` for one client.
-    pub fn write_line(&self, into: &mut Vec<u8>, to: &Addressee<'_>, occasion: Occasion) {
+    pub fn write_line(&self, into: &mut Vec<u8>, to: &InfoRecipient<'_>, occasion: InfoReason) {
         let urls = if self.is_for_websocket {
             &self.topology.websocket_urls
         } else {
@@ -255,7 +255,7 @@ impl ServerInfo {
             client_ip: to.address.map(|ip| ip.to_canonical()),
             nonce: to.nonce,
             domain: &self.domain,
-            login: (occasion == Occasion::Connected).then_some(Login {
+            login: (occasion == InfoReason::Connected).then_some(Login {
                 connect_info: true,
                 remote_account: to.account,
                 acc_is_sys: to.is_system,

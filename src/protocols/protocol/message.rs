@@ -43,7 +43,7 @@ pub struct UniformBatch<'a> {
 
 /// Maximum number of excess bytes that [`UniformBatch::write_behind`] writes before truncating. A
 /// buffer with this much spare capacity does not reallocate.
-pub const COPIED_BEYOND_MAX: usize = 64;
+pub const COPY_OVERRUN_BYTES_MAX: usize = 64;
 
 const CRLF: &[u8] = b"\r\n";
 
@@ -231,7 +231,7 @@ impl<'a> Message<'a> {
 
 /// A message in non-canonical form, whose tail must be rewritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LooseMessage<'a> {
+pub struct NonCanonicalMessage<'a> {
     pub subject: &'a [u8],
     pub reply: &'a [u8],
     pub header_len: Option<u32>,
@@ -241,9 +241,9 @@ pub struct LooseMessage<'a> {
     pub body: &'a [u8],
 }
 
-impl<'a> LooseMessage<'a> {
+impl<'a> NonCanonicalMessage<'a> {
     /// Writes the canonical tail into `scratch`, and returns a message that borrows it.
-    pub fn tighten<'b>(&self, scratch: &'b mut Vec<u8>) -> Message<'b>
+    pub fn canonicalize_tail<'b>(&self, scratch: &'b mut Vec<u8>) -> Message<'b>
     where
         'a: 'b,
     {

@@ -1,6 +1,6 @@
 //! Client operations, which borrow from the parsed input. *Hot path.*
 
-use super::message::{LooseMessage, Message};
+use super::message::{Message, NonCanonicalMessage};
 
 /// A complete operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,7 +9,7 @@ pub enum Op<'a> {
     /// verbatim.
     Publish(Message<'a>),
     /// `PUB` or `HPUB` in non-canonical form, for example with tabs or without a carriage return.
-    PublishLoose(LooseMessage<'a>),
+    PublishLoose(NonCanonicalMessage<'a>),
     /// `SUB <subject> [queue] <sid>`. `queue` is empty for a subscription without a queue group.
     Subscribe {
         subject: &'a [u8],

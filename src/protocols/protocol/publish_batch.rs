@@ -77,9 +77,9 @@ pub trait Verbs {
 
 /// `PUB` and `HPUB`.
 #[derive(Clone, Copy, Debug)]
-pub struct OfClient;
+pub struct ClientVerbs;
 
-impl Verbs for OfClient {
+impl Verbs for ClientVerbs {
     #[inline(always)]
     fn subject_at(&self, bytes: &[u8]) -> Option<(usize, bool)> {
         match bytes.first_chunk::<5>()? {
@@ -92,9 +92,9 @@ impl Verbs for OfClient {
 
 /// `RMSG` and `HMSG` for the named account. The name is empty on a pinned account's route.
 #[derive(Clone, Copy, Debug)]
-pub struct OfRoute<'a>(pub &'a [u8]);
+pub struct RouteVerbs<'a>(pub &'a [u8]);
 
-impl Verbs for OfRoute<'_> {
+impl Verbs for RouteVerbs<'_> {
     #[inline(always)]
     fn subject_at(&self, bytes: &[u8]) -> Option<(usize, bool)> {
         let (verb, rest) = bytes.split_first_chunk::<5>()?;
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn it_reads_what_the_parser_of_clients_reads() {
-        compare(OfClient, ["PUB ", "HPUB "], |bytes| {
+        compare(ClientVerbs, ["PUB ", "HPUB "], |bytes| {
             next_publish(bytes, &LIMITS, &mut LineMemo::default())
         });
     }
@@ -257,7 +257,7 @@ mod tests {
                 payload: LIMITS.payload,
                 takes_uniform_batches: false,
             };
-            compare(OfRoute(name.as_bytes()), words, |bytes| {
+            compare(RouteVerbs(name.as_bytes()), words, |bytes| {
                 match parse(bytes, &limits) {
                     Ok(RouteStep::Op(RouteOp::Messages { account, uniform }, len)) => {
                         (account == name.as_bytes()).then_some((uniform.first, len))
@@ -272,7 +272,7 @@ mod tests {
     fn it_ends_before_a_large_message_and_at_its_limit() {
         let one = |size: usize| format!("PUB a r {size}\r\n{}\r\n", "x".repeat(size));
         let count =
-            |text: String| PublishBatchReader::new(text.as_bytes(), OfClient, LIMITS).count();
+            |text: String| PublishBatchReader::new(text.as_bytes(), ClientVerbs, LIMITS).count();
         assert_eq!(count(one(1) + &one(SHARED_TAIL_BYTES) + &one(1)), 1);
         let fitting = PUBLISH_BATCH_BYTES_MAX / one(100).len();
         assert_eq!(count(one(100).repeat(1000)), fitting);

@@ -25,7 +25,7 @@ const SECRETS: [&[u8]; 9] = [
 pub fn describe(error: ParseError, bytes: &[u8], offset: usize) -> String {
     match error {
         ParseError::UnknownOperation => {
-            let (state, at) = parser::strays_at(bytes);
+            let (state, at) = parser::first_mismatch(bytes);
             no_operation(state, at, bytes, offset)
         }
         ParseError::MissingLineEnd { at, is_half } => {

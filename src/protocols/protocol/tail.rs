@@ -21,7 +21,7 @@ pub trait Tail {
     fn size(&self) -> usize;
 
     /// Appends everything after the reply subject and its trailing space.
-    fn write_behind_reply(&self, into: &mut Vec<u8>);
+    fn write_after_reply(&self, into: &mut Vec<u8>);
 
     /// Appends the tail.
     #[inline(always)]
@@ -30,7 +30,7 @@ pub trait Tail {
             into.extend_from_slice(self.reply());
             into.push(b' ');
         }
-        self.write_behind_reply(into);
+        self.write_after_reply(into);
     }
 
     /// An upper bound on the tail's length.
@@ -82,7 +82,7 @@ impl Tail for Parts<'_> {
     }
 
     #[inline(always)]
-    fn write_behind_reply(&self, into: &mut Vec<u8>) {
+    fn write_after_reply(&self, into: &mut Vec<u8>) {
         if self.headers.is_empty() {
             end_line(self.payload.len(), into);
         } else {
@@ -118,7 +118,7 @@ impl Tail for Message<'_> {
     }
 
     #[inline(always)]
-    fn write_behind_reply(&self, into: &mut Vec<u8>) {
+    fn write_after_reply(&self, into: &mut Vec<u8>) {
         let start = self.reply_len as usize + usize::from(self.reply_len > 0);
         into.extend_from_slice(&self.tail[start..]);
     }
@@ -171,8 +171,8 @@ mod tests {
                 parts.write_to(&mut tail);
                 assert_eq!(parts.written(b"a", &tail), message);
                 assert!(tail.len() <= parts.len_max());
-                parts.write_behind_reply(&mut rest);
-                message.write_behind_reply(&mut other_rest);
+                parts.write_after_reply(&mut rest);
+                message.write_after_reply(&mut other_rest);
                 assert_eq!(rest, other_rest);
             }
         }

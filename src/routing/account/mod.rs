@@ -83,7 +83,7 @@ pub struct Accounts {
     version: u32,
     /// The accounts that differ from the previous version.
     changed: Arc<BTreeSet<AccountId>>,
-    /// The names of the accounts that the next version adds ([`Accounts::give_way_to`]).
+    /// The names of the accounts that the next version adds ([`Accounts::prepare_successor`]).
     coming: Arc<OnceLock<BTreeMap<AccountId, String>>>,
 }
 
@@ -141,7 +141,7 @@ impl Accounts {
     /// Called when a shard switches to the `next` version. Shards that are still on this version
     /// may receive subscriptions for the new accounts, and need their names to propagate them on
     /// links.
-    pub fn give_way_to(&self, next: &Accounts) {
+    pub fn prepare_successor(&self, next: &Accounts) {
         if next.succeeds(self) {
             self.coming.get_or_init(|| {
                 let new = next.changed.iter().filter(|id| self.get(**id).is_none());
@@ -195,7 +195,7 @@ impl Accounts {
     }
 
     /// Whether an account has the same stream imports in both versions.
-    pub fn has_streams_like(&self, other: &Accounts, account: AccountId) -> bool {
+    pub fn has_same_stream_imports(&self, other: &Accounts, account: AccountId) -> bool {
         let [one, other] = [self, other].map(|accounts| {
             let account = accounts.get(account).into_iter();
             account.flat_map(|account| account.model.streams())
@@ -240,7 +240,7 @@ impl Account {
     }
 
     /// The numbers of clients and leaf nodes across all servers, as counted against the limits.
-    pub fn peers_everywhere(&self) -> [u32; 2] {
+    pub fn cluster_connection_counts(&self) -> [u32; 2] {
         [self.connections.total(), self.leafnodes.total()]
     }
 
@@ -272,7 +272,7 @@ impl Account {
     }
 
     /// Like [`Account::give_way`], for leaf nodes.
-    pub fn leaf_gives_way(&self) -> bool {
+    pub fn shed_excess_leaf(&self) -> bool {
         self.leafnodes
             .give_way(self.leafnodes.share_of(self.limits.leafnodes_max))
     }

@@ -6,7 +6,7 @@
 
 use super::directory::{Claim, Refusal};
 use super::identity::{Identity, PermissionSource, TokenUser};
-use super::login_fault::LoginFault;
+use super::login_fault::LoginFailure;
 use super::permissions::Permissions;
 use super::reload_verdict::ReloadVerdict;
 use super::tokens::{KnownAccount, admit};
@@ -51,7 +51,7 @@ impl Delegation {
         }
         match &self.shown {
             Some(user) if user.ends_at.min(user.account_ends_at) <= now => Err(Refusal::Token(
-                LoginFault::ExpiredToken,
+                LoginFailure::ExpiredToken,
                 "User authentication expired".to_owned(),
             )),
             _ => Ok(()),
@@ -173,7 +173,7 @@ impl CalloutRules {
         } else {
             format!("No valid account {name:?} for auth callout response")
         };
-        Err(Refusal::Token(LoginFault::CalloutInvalid, why))
+        Err(Refusal::Token(LoginFailure::CalloutInvalid, why))
     }
 
     /// A reload does not query the service again. The user remains valid as long as its account

@@ -18,7 +18,7 @@ use trunkline_protocols::wire::tls::peer::{KNOWN_ATTRIBUTES, escaped};
 
 /// The names in a client's leaf certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CertificateFacts {
+pub struct CertificateNames {
     /// From the subject's alternative names, like the next two fields.
     pub emails: Vec<String>,
     pub dns_names: Vec<String>,
@@ -47,13 +47,13 @@ const OLDER_ORDER: Order = [
     (SERIAL_NUMBER, "SERIALNUMBER"),
 ];
 
-impl From<&PeerCertificate> for CertificateFacts {
-    fn from(own: &PeerCertificate) -> CertificateFacts {
+impl From<&PeerCertificate> for CertificateNames {
+    fn from(own: &PeerCertificate) -> CertificateNames {
         let attribute = |part: &peer::Attribute| Attribute {
             oid: part.oid.clone(),
             value: part.value.clone(),
         };
-        CertificateFacts {
+        CertificateNames {
             emails: own.emails.clone(),
             dns_names: own.dns_names.clone(),
             uris: own
@@ -70,7 +70,7 @@ impl From<&PeerCertificate> for CertificateFacts {
     }
 }
 
-impl CertificateFacts {
+impl CertificateNames {
     /// Finds the user that the certificate identifies.
     ///
     /// `by_text` looks up a user by name. `by_subject` looks one up by distinguished name, and also
@@ -81,7 +81,7 @@ impl CertificateFacts {
         by_subject: impl Fn(&DistinguishedName) -> Option<(&'d str, &'d U)>,
         tell: &mut dyn FnMut(String),
     ) -> Option<&'d U> {
-        if *self == CertificateFacts::default() {
+        if *self == CertificateNames::default() {
             tell("User required in cert, none found".to_owned());
             return None;
         }
@@ -211,7 +211,7 @@ mod tests {
     }
 
     /// The first text, or subject, that is among `users`.
-    fn found(facts: &CertificateFacts, users: &'static [&'static str]) -> Option<&'static str> {
+    fn found(facts: &CertificateNames, users: &'static [&'static str]) -> Option<&'static str> {
         let by_text = |text: &str| users.iter().find(|user| **user == text);
         let by_subject = |subject: &DistinguishedName| {
             let is_it = |user: &&&str| DistinguishedName::parse(user).as_ref() == Some(subject);
@@ -221,7 +221,7 @@ mod tests {
         facts.find(by_text, by_subject, &mut |_| {}).copied()
     }
 
-    fn told(facts: &CertificateFacts, users: &'static [&'static str]) -> Vec<String> {
+    fn told(facts: &CertificateNames, users: &'static [&'static str]) -> Vec<String> {
         let mut told = Vec::new();
         let by_text = |text: &str| users.iter().find(|user| **user == text);
         let user = facts.find(by_text, |_| None, &mut |line| told.push(line));
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn how_a_user_is_found_is_told_in_the_words_of_nats_server() {
-        let facts = CertificateFacts {
+        let facts = CertificateNames {
             emails: vec!["a@x".to_owned()],
             dns_names: vec!["x.org".to_owned()],
             uris: vec!["spiffe://x".to_owned()],
@@ -277,13 +277,13 @@ mod tests {
                 r#"User in cert ["CN=bob"], not found"#
             ]
         );
-        let nothing = CertificateFacts::default();
+        let nothing = CertificateNames::default();
         assert_eq!(told(&nothing, &[""]), ["User required in cert, none found"]);
     }
 
     #[test]
     fn alternative_names_come_first_and_in_order() {
-        let facts = CertificateFacts {
+        let facts = CertificateNames {
             emails: vec!["a@x".to_owned()],
             dns_names: vec!["x.org".to_owned(), "y.org".to_owned()],
             uris: vec!["spiffe://x".to_owned()],
@@ -300,12 +300,12 @@ mod tests {
         assert_eq!(found(&facts, &["CN=bob", "spiffe://x"]), Some("spiffe://x"));
         assert_eq!(found(&facts, &["CN=bob"]), Some("CN=bob"));
         assert_eq!(found(&facts, &["bob", ""]), None);
-        assert_eq!(found(&CertificateFacts::default(), &["x"]), None);
+        assert_eq!(found(&CertificateNames::default(), &["x"]), None);
     }
 
     #[test]
     fn a_subject_is_written_as_go_writes_it() {
-        let facts = CertificateFacts {
+        let facts = CertificateNames {
             subject: subject(&[
                 &[("2.5.4.6", "NL")],
                 &[(COMMON_NAME, " a,b#")],
@@ -314,7 +314,7 @@ mod tests {
                 &[("2.5.4.10", "#o ")],
                 &[("1.2.3", "unknown")],
             ]),
-            ..CertificateFacts::default()
+            ..CertificateNames::default()
         };
         let text = r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL";
         assert_eq!(facts.subject_text(&KNOWN_ATTRIBUTES), text);
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn a_subject_is_found_in_the_order_of_today_and_in_the_older_one() {
-        let facts = CertificateFacts {
+        let facts = CertificateNames {
             subject: subject(&[
                 &[(DOMAIN_COMPONENT, "org")],
                 &[("2.5.4.6", "US")],
@@ -343,7 +343,7 @@ mod tests {
                 &[(COMMON_NAME, "bob")],
                 &[(SERIAL_NUMBER, "7")],
             ]),
-            ..CertificateFacts::default()
+            ..CertificateNames::default()
         };
         const NOW: &str =
             "SERIALNUMBER=7,CN=bob,OU=Dev,O=NATS,POSTALCODE=90001,STREET=Main,L=LA,ST=CA,C=US";

@@ -4,7 +4,7 @@
 use super::callout::Delegation;
 use super::directory::Refusal;
 use super::inquiry::{Finding, Inquiry};
-use super::login_fault::LoginFault;
+use super::login_fault::LoginFailure;
 use super::oidc::TokenCheck;
 use super::password::{Claimant, PasswordCheck};
 use std::fmt;
@@ -25,12 +25,12 @@ pub enum Check {
 
 impl Check {
     /// The failure reason to report if the login times out during this check.
-    pub fn fault_if_late(&self) -> LoginFault {
+    pub fn fault_if_late(&self) -> LoginFailure {
         match self {
-            Check::Password(_) | Check::Inquiry(_) => LoginFault::Overloaded,
-            Check::Account(_) => LoginFault::ResolverUnavailable,
-            Check::Callout(_) => LoginFault::CalloutUnavailable,
-            Check::Token(_) => LoginFault::ProviderUnavailable,
+            Check::Password(_) | Check::Inquiry(_) => LoginFailure::Overloaded,
+            Check::Account(_) => LoginFailure::ResolverUnavailable,
+            Check::Callout(_) => LoginFailure::CalloutUnavailable,
+            Check::Token(_) => LoginFailure::ProviderUnavailable,
         }
     }
 }

@@ -3,10 +3,10 @@
 //! The order of the checks and the rejection texts follow nats-server (`auth.go`).
 
 use super::callout::{CALLOUT_CHANGED, CalloutRules, Delegation};
-use super::certificate::CertificateFacts;
+use super::certificate::CertificateNames;
 use super::distinguished_name::DistinguishedName;
 use super::identity::{Identity, Name};
-use super::login_fault::LoginFault;
+use super::login_fault::LoginFailure;
 use super::nonce::{Nonce, NonceKey};
 use super::oidc::{OidcRules, Presented, TokenCheck, why_not_found};
 use super::password::{Compared, Password, PasswordCheck};
@@ -25,7 +25,7 @@ use trunkline_base::peer_address::Peer;
 use trunkline_configuration::claims::Token;
 use trunkline_configuration::claims::authorization::Grant;
 use trunkline_configuration::model::{
-    self, Access, Auth, CertifiedWays, ConnectionType, Credentials, PeerRule, Secret,
+    self, Access, Auth, CertMappedTypes, ConnectionType, Credentials, PeerRule, Secret,
     is_default_user,
 };
 use trunkline_protocols::protocol::connect::ConnectOptions;
@@ -40,7 +40,7 @@ pub struct Directory {
     anonymous: Option<Box<str>>,
     /// Whether named users authenticate exclusively by client certificate.
     maps_certificates: bool,
-    certified_ways: CertifiedWays,
+    cert_mapped_types: CertMappedTypes,
     proxies: Vec<KeyPair>,
     /// The public nkeys of the proxies.
     trusted_proxies: Vec<String>,
@@ -100,7 +100,7 @@ pub struct Claim<'a> {
     pub nonce: Option<&'a Nonce>,
     pub connection_type: ConnectionType,
     /// The client's certificate, if it presented a valid one.
-    pub certificate: Option<&'a CertificateFacts>,
+    pub certificate: Option<&'a CertificateNames>,
     /// The peer process, if the client connected over a Unix socket.
     pub peer: Option<&'a Peer>,
     /// The client's address, if it connected over the network.
@@ -128,9 +128,9 @@ pub enum Refusal {
     /// The text is for the debug log.
     Credentials(&'static str),
     /// The token is invalid. The text is for the debug log.
-    Token(LoginFault, String),
+    Token(LoginFailure, String),
     /// The user may not connect at this time or from this address. The text is for the error log.
-    Forbidden(LoginFault, String),
+    Forbidden(LoginFailure, String),
     /// The user's account is not loaded, or its token is not valid. If `key` is set, the resolver
     /// may have a valid token.
     NoAccount {
@@ -143,16 +143,16 @@ pub enum Refusal {
 
 impl Refusal {
     /// The rejection of an OpenID Connect token.
-    pub fn of_oidc(fault: LoginFault, why: &str) -> Refusal {
+    pub fn of_oidc(fault: LoginFailure, why: &str) -> Refusal {
         Refusal::Forbidden(fault, format!("OIDC token refused: {why}"))
     }
 
-    pub fn fault(&self) -> LoginFault {
+    pub fn fault(&self) -> LoginFailure {
         match self {
-            Refusal::Credentials(_) => LoginFault::Credentials,
+            Refusal::Credentials(_) => LoginFailure::Credentials,
             Refusal::Token(fault, _) | Refusal::Forbidden(fault, _) => *fault,
-            Refusal::NoAccount { why, .. } => LoginFault::of_account(why),
-            Refusal::ProxyNotTrusted | Refusal::ProxyRequired => LoginFault::Restricted,
+            Refusal::NoAccount { why, .. } => LoginFailure::of_account(why),
+            Refusal::ProxyNotTrusted | Refusal::ProxyRequired => LoginFailure::Restricted,
         }
     }
 }
@@ -223,7 +223,7 @@ impl Directory {
             oidc: OidcRules::new(access).map(Arc::new),
             anonymous: access.no_auth_user.map(Box::from),
             maps_certificates: access.maps_certificates,
-            certified_ways: access.certified_ways,
+            cert_mapped_types: access.cert_mapped_types,
             proxies,
             trusted_proxies: access.trusted_proxies.to_vec(),
             proxy_required: access.proxy_required,
@@ -284,7 +284,7 @@ impl Directory {
         if let Some(verdict) = self.delegate(claim, is_proxied) {
             return verdict;
         }
-        match self.examine_here(claim, is_proxied) {
+        match self.authenticate_locally(claim, is_proxied) {
             Verdict::Granted(identity) => Verdict::Granted(self.guard(identity)),
             Verdict::Check(check, identity) => Verdict::Check(check, self.guard(identity)),
             Verdict::Refused(refusal) => {
@@ -312,7 +312,7 @@ impl Directory {
             .any(|name| self.rules.user(name).is_some())
         {
             Err(Refusal::Forbidden(
-                LoginFault::Restricted,
+                LoginFailure::Restricted,
                 "OIDC token refused: a configured user has its name; set name_prefix".to_owned(),
             ))
         } else {
@@ -387,8 +387,9 @@ impl Directory {
         }
         let identity = match &self.rules {
             LoginRules::Tokens(rules) => {
-                let user = Token::user(user)
-                    .map_err(|error| Refusal::Token(LoginFault::InvalidToken, error.to_string()))?;
+                let user = Token::user(user).map_err(|error| {
+                    Refusal::Token(LoginFailure::InvalidToken, error.to_string())
+                })?;
                 return rules.identity_of(&user, now);
             }
             LoginRules::Users { .. } => self.configured(user).map(|(_, it)| it.clone()),
@@ -448,7 +449,7 @@ impl Directory {
         }
     }
 
-    fn examine_here(&self, claim: &Claim<'_>, is_proxied: bool) -> Verdict {
+    fn authenticate_locally(&self, claim: &Claim<'_>, is_proxied: bool) -> Verdict {
         let connect = claim.connect;
         match &self.rules {
             LoginRules::AllClients => Verdict::Granted(Identity {
@@ -471,10 +472,10 @@ impl Directory {
                 if bool::from(same_user) {
                     self.decide(compared, Identity::default(), &connect.password)
                 } else {
-                    self.refuse_name(claim)
+                    self.reject_unknown_user(claim)
                 }
             }
-            LoginRules::Users { .. } => self.examine_user(claim, is_proxied),
+            LoginRules::Users { .. } => self.authenticate_user(claim, is_proxied),
             LoginRules::Tokens(rules) => rules
                 .examine(claim, is_proxied)
                 .unwrap_or_else(Verdict::Refused),
@@ -499,7 +500,7 @@ impl Directory {
     /// Whether a client's first operation may be something other than `CONNECT`. Such a client is
     /// authenticated as one without credentials. Only a named user can be the default for it, not
     /// an nkey user.
-    pub fn takes_clients_without_connect(&self, connection_type: ConnectionType) -> bool {
+    pub fn allows_clients_without_connect(&self, connection_type: ConnectionType) -> bool {
         let LoginRules::Users { by_name, .. } = &self.rules else {
             return false;
         };
@@ -520,17 +521,17 @@ impl Directory {
         !before.trusted_proxies.iter().all(is_believed)
     }
 
-    pub(super) fn asks_for_proxy_like(&self, other: &Directory) -> bool {
+    pub(super) fn has_same_proxy_requirement(&self, other: &Directory) -> bool {
         self.proxy_required == other.proxy_required
     }
 
-    fn examine_user(&self, claim: &Claim<'_>, is_proxied: bool) -> Verdict {
+    fn authenticate_user(&self, claim: &Claim<'_>, is_proxied: bool) -> Verdict {
         let connect = claim.connect;
         let Some((user, is_anonymous)) = self.find(claim, &mut |_| {}) else {
-            return self.refuse_name(claim);
+            return self.reject_unknown_user(claim);
         };
         if !user.may_come_by(claim.connection_type) {
-            return self.refuse_name(claim);
+            return self.reject_unknown_user(claim);
         }
         if user.proxy_required && !is_proxied {
             return Verdict::Refused(Refusal::ProxyRequired);
@@ -540,9 +541,11 @@ impl Directory {
             // Any user can be the default for clients without credentials, except one that is
             // authenticated by its process.
             Proof::Process(rule) if rule.admits(claim.peer) => Verdict::Granted(identity),
-            Proof::Process(_) => self.refuse_name(claim),
+            Proof::Process(_) => self.reject_unknown_user(claim),
             _ if is_anonymous => Verdict::Granted(identity),
-            Proof::Password(_) if self.lacks_certificate_for(user) => self.refuse_name(claim),
+            Proof::Password(_) if self.lacks_certificate_for(user) => {
+                self.reject_unknown_user(claim)
+            }
             Proof::Password(password) => self.decide(
                 password.compare(&connect.password),
                 identity,
@@ -559,7 +562,7 @@ impl Directory {
     /// request. The default user for clients without credentials needs no proof.
     pub(super) fn lacks_certificate_for(&self, user: &User) -> bool {
         !self.maps_certificates
-            && self.certified_ways.are_only_proof_of(&user.written)
+            && self.cert_mapped_types.is_only_credential_of(&user.written)
             && self.anonymous.as_deref() != Some(user.written.name())
     }
 
@@ -567,7 +570,7 @@ impl Directory {
     ///
     /// If bcrypt hashes are configured, the rejection takes as long as a hash comparison. Otherwise
     /// the timing would reveal which user names exist.
-    fn refuse_name(&self, claim: &Claim<'_>) -> Verdict {
+    fn reject_unknown_user(&self, claim: &Claim<'_>) -> Verdict {
         let connect = claim.connect;
         let has_keys =
             matches!(&self.rules, LoginRules::Users { by_key, .. } if !by_key.is_empty());
@@ -575,10 +578,10 @@ impl Directory {
         if connect.user.is_empty() || names_key || self.maps_certificates {
             return SILENT;
         }
-        self.refuse_slowly(&connect.password)
+        self.reject_with_delay(&connect.password)
     }
 
-    fn refuse_slowly(&self, given: &Secret) -> Verdict {
+    fn reject_with_delay(&self, given: &Secret) -> Verdict {
         match self.hash_cost_max {
             Some(cost) => {
                 let check = PasswordCheck::futile(given).beside(cost);
@@ -591,7 +594,7 @@ impl Directory {
     fn decide(&self, compared: Compared, identity: Identity, given: &Secret) -> Verdict {
         match compared {
             Compared::Same => Verdict::Granted(identity),
-            Compared::Different => self.refuse_slowly(given),
+            Compared::Different => self.reject_with_delay(given),
             Compared::Later(check) => {
                 let cost = self.hash_cost_max.unwrap_or_default();
                 Verdict::Check(check.beside(cost), identity)
@@ -716,7 +719,7 @@ impl LoginRules {
     }
 
     /// Whether both admit exactly the same clients. Always `false` for modes with individual users.
-    pub(super) fn lets_in_like(&self, other: &LoginRules) -> bool {
+    pub(super) fn admits_same_clients(&self, other: &LoginRules) -> bool {
         match (self, other) {
             (LoginRules::AllClients, LoginRules::AllClients) => true,
             (LoginRules::Token(token), LoginRules::Token(other)) => token == other,

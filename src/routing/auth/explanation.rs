@@ -147,7 +147,7 @@ impl Explanation {
         let by_grants = operation
             .queue
             .as_ref()
-            .and_then(|_| permissions.judge_by_grants(subject));
+            .and_then(|_| permissions.check_grants(subject));
         if let Some((_, reason)) = by_grants {
             reason.clone_into(&mut self.reason);
             return None;

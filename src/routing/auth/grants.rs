@@ -192,16 +192,16 @@ pub fn written_pattern(grants: &Grants, subject: &[u8]) -> Option<String> {
 
 /// The common prefix of a consumer's ack subjects, through the dot after its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AckStem {
+pub struct AckPrefix {
     text: Box<[u8]>,
     /// The number of dots after the prefix. The two ack subject formats differ only in token count,
     /// so it must match.
     dots_behind: usize,
 }
 
-impl AckStem {
+impl AckPrefix {
     /// Parses an ack subject into its prefix, stream name and consumer name.
-    pub fn of(subject: &[u8]) -> Option<(AckStem, &str, &str)> {
+    pub fn of(subject: &[u8]) -> Option<(AckPrefix, &str, &str)> {
         let rest = subject.strip_prefix(b"$JS.ACK.")?;
         let dots = count_dots(rest);
         let skipped = match dots {
@@ -214,7 +214,7 @@ impl AckStem {
         let stream = name()?;
         let consumer = name()?;
         let behind = parts.next()?.len();
-        let stem = AckStem {
+        let stem = AckPrefix {
             text: subject[..subject.len() - behind].into(),
             dots_behind: dots - skipped - 2,
         };
@@ -278,13 +278,13 @@ mod tests {
 
     #[test]
     fn a_stem_takes_no_ack_that_names_another_consumer() {
-        let (stem, stream, consumer) = AckStem::of(b"$JS.ACK.S.c.1.2.3.4.5").expect("an ack");
+        let (stem, stream, consumer) = AckPrefix::of(b"$JS.ACK.S.c.1.2.3.4.5").expect("an ack");
         assert_eq!((stream, consumer), ("S", "c"));
         assert!(stem.begins(b"$JS.ACK.S.c.9.9.9.9.9"));
         assert!(
             !stem.begins(b"$JS.ACK.S.c.T.d.1.2.3.4.5") && !stem.begins(b"$JS.ACK.S.cc.1.2.3.4.5")
         );
-        let (stem, stream, consumer) = AckStem::of(b"$JS.ACK.T.d.S.7.1.2.3.4.5").expect("an ack");
+        let (stem, stream, consumer) = AckPrefix::of(b"$JS.ACK.T.d.S.7.1.2.3.4.5").expect("an ack");
         assert_eq!((stream, consumer), ("S", "7"));
         assert!(!stem.begins(b"$JS.ACK.T.d.S.7.1.2.3"));
     }

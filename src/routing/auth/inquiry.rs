@@ -41,8 +41,8 @@ pub enum Topic {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    Stream(StreamFacts),
-    Consumer(ConsumerFacts),
+    Stream(InspectedStream),
+    Consumer(InspectedConsumer),
     /// The response to a list request, filtered to what the user may use.
     Page(Vec<u8>),
     /// JetStream returned an error: status, error code and description.
@@ -52,7 +52,7 @@ pub enum Finding {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StreamFacts {
+pub struct InspectedStream {
     pub name: String,
     pub subjects: Vec<String>,
     /// Whether it may hold messages with other subjects, from a mirror, sources or a transform.
@@ -64,7 +64,7 @@ pub struct StreamFacts {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ConsumerFacts {
+pub struct InspectedConsumer {
     pub is_durable: bool,
     pub has_acks: bool,
     pub filters: Vec<String>,

@@ -5,7 +5,7 @@
 
 /// Why a login failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum LoginFault {
+pub enum LoginFailure {
     Credentials,
     InvalidToken,
     ExpiredToken,
@@ -30,7 +30,7 @@ pub mod account_errors {
     pub const TOO_MANY: &str = "too many logins wait for their accounts";
 }
 
-impl LoginFault {
+impl LoginFailure {
     /// The failure's name, and a description that does not identify the user.
     pub fn name_and_text(self) -> (&'static str, &'static str) {
         match self {
@@ -75,7 +75,7 @@ impl LoginFault {
     }
 
     /// Classifies an account lookup error.
-    pub(super) fn of_account(error: &str) -> LoginFault {
+    pub(super) fn of_account(error: &str) -> LoginFailure {
         match error {
             account_errors::EXPIRED => Self::ExpiredAccount,
             account_errors::TIMED_OUT => Self::ResolverUnavailable,

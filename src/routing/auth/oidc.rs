@@ -6,7 +6,7 @@
 
 use super::directory::{Claim, Refusal};
 use super::identity::{Identity, Name, PermissionSource, TokenUser};
-use super::login_fault::LoginFault;
+use super::login_fault::LoginFailure;
 use super::permissions::Permissions;
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::Value;
@@ -79,13 +79,16 @@ impl OidcRules {
         claim: &Claim<'_>,
     ) -> Result<Identity, Refusal> {
         let Presented { issuer, claims, .. } = presented;
-        let refused = |why: &str| Refusal::of_oidc(LoginFault::InvalidToken, why);
+        let refused = |why: &str| Refusal::of_oidc(LoginFailure::InvalidToken, why);
         let ends_at = claims["exp"].as_f64().map(Duration::try_from_secs_f64);
         let Some(Ok(ends_at)) = ends_at else {
             return Err(refused("it has no valid claim \"exp\""));
         };
         if ends_at <= claim.now {
-            return Err(Refusal::of_oidc(LoginFault::ExpiredToken, "it has expired"));
+            return Err(Refusal::of_oidc(
+                LoginFailure::ExpiredToken,
+                "it has expired",
+            ));
         }
         if !claims["nbf"].is_null() && !claims["nbf"].is_number() {
             return Err(refused("its claim \"nbf\" is no number"));
@@ -168,7 +171,7 @@ pub(super) fn why_not_found(connect: &ConnectOptions) -> Option<Refusal> {
         }
         None => return None,
     };
-    Some(Refusal::of_oidc(LoginFault::InvalidToken, &why))
+    Some(Refusal::of_oidc(LoginFailure::InvalidToken, &why))
 }
 
 /// Decodes the claims of a JSON Web Token without verifying it.

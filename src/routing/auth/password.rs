@@ -112,7 +112,7 @@ impl PasswordCheck {
     }
 
     /// Sets the source to which the check is charged.
-    pub fn come_from(&mut self, source: Source) {
+    pub fn set_login_source(&mut self, source: Source) {
         self.source = Some(source);
     }
 

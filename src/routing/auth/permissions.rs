@@ -80,7 +80,7 @@ impl Permissions {
     }
 
     /// Whether grants allow a subscription, and why. Returns `None` if `subscribe.allow` decides.
-    pub(super) fn judge_by_grants(&self, pattern: &[u8]) -> Option<(bool, &'static str)> {
+    pub(super) fn check_grants(&self, pattern: &[u8]) -> Option<(bool, &'static str)> {
         let allowed = self.written.subscribe.allow.as_deref().unwrap_or_default();
         judge_subscription(self.grants()?, allowed, pattern)
     }
@@ -96,7 +96,7 @@ impl Permissions {
     pub fn may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let Rules { allow, deny } = &self.subscribe;
         let is_listed = || allow.as_ref().is_none_or(|it| it.covers(pattern, queue));
-        let by_grants = self.judge_by_grants(pattern);
+        let by_grants = self.check_grants(pattern);
         by_grants.map_or_else(is_listed, |(is_allowed, _)| is_allowed)
             && !deny.matches(pattern, queue)
     }
@@ -127,7 +127,7 @@ impl Permissions {
     }
 
     /// The maximum cost of [`Permissions::overlaps_hidden`], in budget steps.
-    pub fn price_of_overlap(&self) -> usize {
+    pub fn overlap_check_cost(&self) -> usize {
         self.written.subscribe.deny.len() * price::NODE
     }
 
@@ -138,12 +138,12 @@ impl Permissions {
     }
 
     /// The maximum cost of [`Permissions::may_publish`], in budget steps.
-    pub fn price_of_publish(&self) -> usize {
+    pub fn publish_check_cost(&self) -> usize {
         self.publish.sets().map(PatternSet::price).sum()
     }
 
     /// The maximum cost of [`Permissions::may_subscribe`], in budget steps.
-    pub fn price_of_subscribe(&self) -> usize {
+    pub fn subscribe_check_cost(&self) -> usize {
         self.subscribe.sets().map(PatternSet::price).sum()
     }
 

@@ -64,7 +64,7 @@ impl Directory {
             },
         ) = (&self.rules, &before.rules)
         else {
-            let is_same = self.rules.lets_in_like(&before.rules);
+            let is_same = self.rules.admits_same_clients(&before.rules);
             return is_same.then(BTreeSet::new);
         };
         let has_changed = |user: &&Arc<User>| {
@@ -102,7 +102,8 @@ impl Directory {
         if let (Some(callout), Some(Name::Token(user))) = (&self.callout, &identity.name) {
             return callout.verdict(identity, user);
         }
-        if self.rules.lets_in_like(&before.rules) && self.asks_for_proxy_like(before) {
+        if self.rules.admits_same_clients(&before.rules) && self.has_same_proxy_requirement(before)
+        {
             return ReloadVerdict::Same;
         }
         let claimed = claimed(identity, claim);

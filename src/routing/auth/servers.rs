@@ -3,7 +3,7 @@
 //!
 //! The rules follow nats-server (`auth.go`, `isRouterAuthorized`).
 
-use super::CertificateFacts;
+use super::CertificateNames;
 use super::distinguished_name::DistinguishedName;
 use super::password::{Compared, Password};
 use trunkline_configuration::config::Cluster;
@@ -32,7 +32,7 @@ impl ServerCredentials {
 
     /// Whether the login is valid. May take as long as [`admits_server`].
     pub fn is_admitted(&self, cluster: &Cluster) -> bool {
-        let certificate = self.certificate.as_ref().map(CertificateFacts::from);
+        let certificate = self.certificate.as_ref().map(CertificateNames::from);
         self.login.as_ref().is_none_or(|login| {
             admits_server(cluster, &login.user, &login.password, certificate.as_ref())
         })
@@ -40,7 +40,7 @@ impl ServerCredentials {
 }
 
 /// Whether all credentials get the same verdict under both configurations.
-pub fn judges_servers_alike(one: &Cluster, other: &Cluster) -> bool {
+pub fn has_same_route_auth(one: &Cluster, other: &Cluster) -> bool {
     let checks_urls = one.tls.as_ref().is_some_and(|tls| tls.checks_known_urls);
     one.login == other.login && one.tls == other.tls && (!checks_urls || one.routes == other.routes)
 }
@@ -51,7 +51,7 @@ pub fn admits_server(
     cluster: &Cluster,
     user: &str,
     password: &Secret,
-    certificate: Option<&CertificateFacts>,
+    certificate: Option<&CertificateNames>,
 ) -> bool {
     let tls = cluster.tls.as_ref();
     if tls.is_some_and(|tls| tls.checks_known_urls) {
@@ -73,7 +73,7 @@ pub fn admits_server(
 }
 
 /// Whether a certificate belongs to this user.
-fn names(certificate: &CertificateFacts, user: &str) -> bool {
+fn names(certificate: &CertificateNames, user: &str) -> bool {
     let as_subject = DistinguishedName::parse(user);
     let by_text = |text: &str| (text == user).then_some(&());
     let by_subject = |subject: &DistinguishedName| {
@@ -100,10 +100,10 @@ mod tests {
     use trunkline_configuration::config::Tls;
     use trunkline_configuration::config::cluster::RouteUrl;
 
-    fn certificate(dns_name: &str) -> CertificateFacts {
-        CertificateFacts {
+    fn certificate(dns_name: &str) -> CertificateNames {
+        CertificateNames {
             dns_names: vec![dns_name.to_owned()],
-            ..CertificateFacts::default()
+            ..CertificateNames::default()
         }
     }
 

@@ -205,14 +205,14 @@ fn a_user_for_those_who_say_nothing() {
     assert_eq!(name_of(&users, r#"{"user":"guest"}"#), None);
     assert_eq!(name_of(&users, r#"{"user":"ann"}"#), None);
     assert_eq!(name_of(&users, r#"{"pass":"x"}"#), None);
-    assert!(users.takes_clients_without_connect(ConnectionType::Standard));
+    assert!(users.allows_clients_without_connect(ConnectionType::Standard));
     let key = KeyPair::new_user();
     let keyed = directory(|options| {
         options.auth = Auth::Users(vec![user("ann", "a"), nkey_user(&key)]);
         options.no_auth_user = Some(key.public_key());
     });
     assert_eq!(name_of(&keyed, "{}"), Some(key.public_key()));
-    assert!(!keyed.takes_clients_without_connect(ConnectionType::Standard));
+    assert!(!keyed.allows_clients_without_connect(ConnectionType::Standard));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn some_users_may_only_come_by_certain_ways() {
         );
         assert_eq!(name_of(&users, "{}").is_some(), may);
         assert_eq!(
-            users.takes_clients_without_connect(ConnectionType::Standard),
+            users.allows_clients_without_connect(ConnectionType::Standard),
             may
         );
     }
@@ -301,7 +301,7 @@ fn whoever_says_nothing_has_come_through_no_proxy() {
             options.auth = Auth::Users(vec![guest]);
             options.no_auth_user = Some("guest".to_owned());
         });
-        let greeted = users.takes_clients_without_connect(ConnectionType::Standard);
+        let greeted = users.allows_clients_without_connect(ConnectionType::Standard);
         assert_eq!(greeted, !proxy_required);
     }
 }
@@ -425,16 +425,16 @@ fn a_certificate_takes_the_place_of_a_name() {
             value: value.to_owned(),
         }]
     };
-    let by_subject = CertificateFacts {
+    let by_subject = CertificateNames {
         emails: vec!["x@x".to_owned()],
         subject: vec![attribute("2.5.4.3", "ann"), attribute("2.5.4.10", "X")],
-        ..CertificateFacts::default()
+        ..CertificateNames::default()
     };
-    let by_email = CertificateFacts {
+    let by_email = CertificateNames {
         emails: vec!["bob@x".to_owned()],
         ..by_subject.clone()
     };
-    let say = |json: &str, certificate: Option<&CertificateFacts>| {
+    let say = |json: &str, certificate: Option<&CertificateNames>| {
         let mut connect = ConnectOptions::default();
         connect.merge(json.as_bytes()).expect("json");
         let verdict = users.examine(&Claim {
@@ -462,7 +462,7 @@ fn a_certificate_takes_the_place_of_a_name() {
     assert_eq!(say(r#"{"pass":"b"}"#, Some(&by_email)), bob);
     // Without a certificate, every client is rejected.
     assert_eq!(say(r#"{"user":"ann","pass":"a"}"#, None), None);
-    assert_eq!(say("{}", Some(&CertificateFacts::default())), None);
+    assert_eq!(say("{}", Some(&CertificateNames::default())), None);
 }
 
 #[test]
@@ -509,9 +509,9 @@ fn processes_are_users_by_the_kernels_word() {
         group,
         groups: groups.to_vec(),
     };
-    let certificate = CertificateFacts {
+    let certificate = CertificateNames {
         emails: vec!["admin".to_owned()],
-        ..CertificateFacts::default()
+        ..CertificateNames::default()
     };
     let who = |directory: &Directory, json: &str, peer: Option<&Peer>| {
         let mut connect = ConnectOptions::default();
@@ -568,7 +568,7 @@ fn processes_are_users_by_the_kernels_word() {
         options.no_auth_user = Some("admin".to_owned());
     });
     assert_eq!(who(&open, "{}", None), "-");
-    assert!(!open.takes_clients_without_connect(ConnectionType::Standard));
+    assert!(!open.allows_clients_without_connect(ConnectionType::Standard));
 }
 
 #[test]

@@ -6,7 +6,7 @@
 use super::callout::{Delegation, without_requests};
 use super::directory::{Claim, DELEGATED, Refusal, Verdict};
 use super::identity::{Identity, Name, PermissionSource, TokenUser};
-use super::login_fault::{LoginFault, account_errors};
+use super::login_fault::{LoginFailure, account_errors};
 use super::permissions::Permissions;
 use super::reload_verdict::{Eviction, ReloadVerdict};
 use super::signature::verify_user;
@@ -130,7 +130,7 @@ impl TokenRules {
     /// # Errors
     /// If the login is rejected.
     pub(super) fn examine(&self, claim: &Claim<'_>, is_proxied: bool) -> Result<Verdict, Refusal> {
-        let refused = |why: String| Err(Refusal::Token(LoginFault::InvalidToken, why));
+        let refused = |why: String| Err(Refusal::Token(LoginFailure::InvalidToken, why));
         let sent = Token::user(claim.connect.jwt.expose()).ok();
         let sentinel = self
             .trust
@@ -146,9 +146,9 @@ impl TokenRules {
         let issues = user.issues(seconds(claim.now));
         if issues.are_blocking() {
             let fault = if user.base.has_expired(seconds(claim.now)) {
-                LoginFault::ExpiredToken
+                LoginFailure::ExpiredToken
             } else {
-                LoginFault::InvalidToken
+                LoginFailure::InvalidToken
             };
             let why = format!("User JWT no longer valid: {issues}");
             return Err(Refusal::Token(fault, why));
@@ -193,7 +193,7 @@ impl TokenRules {
             && (grant.signer_account.is_empty() || grant.signer_account == service.key());
         if !is_known && !grant.is_encrypted {
             return Err(Refusal::Token(
-                LoginFault::CalloutInvalid,
+                LoginFailure::CalloutInvalid,
                 "Auth callout signing key is unknown".to_owned(),
             ));
         }
@@ -203,7 +203,7 @@ impl TokenRules {
         if key != service.key() && !allowed.any(|allowed| allowed == key || allowed == "*") {
             let why =
                 format!("Account {key:?} not permitted as valid account option for auth callout");
-            return Err(Refusal::Token(LoginFault::CalloutInvalid, why));
+            return Err(Refusal::Token(LoginFailure::CalloutInvalid, why));
         }
         let (known, account) = self.account(key, claim.now)?;
         let (rights, source) = rights(user, account)?;
@@ -246,7 +246,7 @@ impl TokenRules {
     ) -> Result<&(KnownAccount, Arc<TrustedAccount>), Refusal> {
         if !self.allows(key) {
             return Err(Refusal::Token(
-                LoginFault::Restricted,
+                LoginFailure::Restricted,
                 format!("Account {key} not listed as operator pinned account"),
             ));
         }
@@ -338,13 +338,13 @@ pub(super) fn admit(
             .address
             .map(|address| address.to_canonical().to_string());
         return Err(Refusal::Forbidden(
-            LoginFault::Restricted,
+            LoginFailure::Restricted,
             format!("Bad src Ip {}", address.unwrap_or_default()),
         ));
     }
     let Some(left) = time_left(&rights.times, &rights.times_location, claim.now) else {
         return Err(Refusal::Forbidden(
-            LoginFault::Restricted,
+            LoginFailure::Restricted,
             "Outside connect times".to_owned(),
         ));
     };
@@ -359,7 +359,7 @@ fn with_grants(
 ) -> Result<Option<model::Permissions>, Refusal> {
     let refused = |why: String| {
         Refusal::Forbidden(
-            LoginFault::InvalidToken,
+            LoginFailure::InvalidToken,
             format!("User JWT has invalid grants: {why}"),
         )
     };
@@ -426,7 +426,7 @@ fn check_revocation(user: &Signed<User>, account: &TrustedAccount) -> Result<(),
         .has_revoked(&user.base.subject, user.base.issued_at)
     {
         Err(Refusal::Token(
-            LoginFault::RevokedToken,
+            LoginFailure::RevokedToken,
             "User authentication revoked".to_owned(),
         ))
     } else {
@@ -448,7 +448,7 @@ fn rights(
     let issuer = &user.base.issuer;
     if !account.knows(issuer) {
         let why = "User JWT issuer is not known".to_owned();
-        return Err(Refusal::Token(LoginFault::InvalidToken, why));
+        return Err(Refusal::Token(LoginFailure::InvalidToken, why));
     }
     let is_own = *issuer == account.claims.base.subject;
     let scope = signing_keys(account).get(issuer).filter(|_| !is_own);
@@ -457,7 +457,7 @@ fn rights(
     };
     if user.claims.rights != Rights::default() {
         let why = "User JWT is not valid: scoped users require no permissions or limits set";
-        return Err(Refusal::Token(LoginFault::InvalidToken, why.to_owned()));
+        return Err(Refusal::Token(LoginFailure::InvalidToken, why.to_owned()));
     }
     let names = AccountNames {
         name: &account.claims.base.name,
@@ -467,7 +467,7 @@ fn rights(
         .map(|rights| (rights, PermissionSource::Role(scope.role.as_str().into())))
         .map_err(|why| {
             Refusal::Token(
-                LoginFault::InvalidToken,
+                LoginFailure::InvalidToken,
                 format!("User JWT generated invalid permissions: {why}"),
             )
         })
@@ -487,10 +487,10 @@ fn check_connection_type(allowed: &[String], used: ConnectionType) -> Result<(),
         true => Ok(()),
         false if known.is_empty() => {
             let why = format!("invalid connection types {allowed:?}");
-            Err(Refusal::Token(LoginFault::InvalidToken, why))
+            Err(Refusal::Token(LoginFailure::InvalidToken, why))
         }
         false => Err(Refusal::Token(
-            LoginFault::Restricted,
+            LoginFailure::Restricted,
             "Connection type not allowed".to_owned(),
         )),
     }

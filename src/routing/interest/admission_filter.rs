@@ -21,7 +21,7 @@ pub(super) struct AdmissionFilter {
 
 impl AdmissionFilter {
     /// Records a lookup. Returns whether the subject was also looked up recently.
-    pub(super) fn note_lookup(&mut self, tag: Tag) -> bool {
+    pub(super) fn record_lookup(&mut self, tag: Tag) -> bool {
         if self.marks.is_empty() {
             self.marks = vec![0; MARKS].into();
         }

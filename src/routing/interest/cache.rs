@@ -81,16 +81,16 @@ const _: () = assert!(size_of::<Entry>() == 64, "an entry is one cache line");
 /// Memory per entry, including its location. The table's load factor is at most 7/8.
 const ENTRY_BYTES: usize = size_of::<Entry>() + 12;
 
-/// Maximum number of entries scanned to find an eviction victim. `DROPPED_AT_ONCE` limits the
-/// evictions for one new entry.
-const LOOKED_AT: usize = 64;
-const DROPPED_AT_ONCE: usize = 256;
+/// Maximum number of entries scanned to find an eviction victim. `EVICTIONS_PER_INSERT_MAX` limits
+/// the evictions for one new entry.
+const EVICTION_SCAN_MAX: usize = 64;
+const EVICTIONS_PER_INSERT_MAX: usize = 256;
 
 /// The number of [`Cache::age`] calls in which the hand visits all entries.
 const ROUND_STEPS: usize = 32;
 
 /// The result of [`Cache::look_up`].
-pub(super) enum Found {
+pub(super) enum CacheLookup {
     Current(Memo),
     /// The answer is stale and must be recomputed.
     Outdated(Memo),
@@ -122,12 +122,12 @@ impl Cache {
         subject: &[u8],
         memo: Memo,
         epochs: &Epochs,
-    ) -> Found {
+    ) -> CacheLookup {
         let key = match self.entries.get(memo.0 as usize) {
             Some(entry) if same(entry.answer.subject(), subject) => memo.0,
             _ => match self.find(scope, subject, self.hasher.hash_bytes(subject)) {
                 Some(key) => key,
-                None => return Found::Absent,
+                None => return CacheLookup::Absent,
             },
         };
         let entry = &mut self.entries[key as usize];
@@ -135,9 +135,9 @@ impl Cache {
             entry.answer.used = true;
         }
         if entry.stamp == epochs.stamp(scope, entry.answer.area) {
-            Found::Current(Memo(key))
+            CacheLookup::Current(Memo(key))
         } else if entry.stamp.scope() == scope {
-            Found::Outdated(Memo(key))
+            CacheLookup::Outdated(Memo(key))
         } else {
             self.look_up_elsewhere(scope, subject, epochs)
         }
@@ -146,16 +146,16 @@ impl Cache {
     /// The slow path for a memo that points to the same subject in another scope.
     #[cold]
     #[inline(never)]
-    fn look_up_elsewhere(&mut self, scope: Scope, subject: &[u8], epochs: &Epochs) -> Found {
+    fn look_up_elsewhere(&mut self, scope: Scope, subject: &[u8], epochs: &Epochs) -> CacheLookup {
         let Some(key) = self.find(scope, subject, self.hasher.hash_bytes(subject)) else {
-            return Found::Absent;
+            return CacheLookup::Absent;
         };
         let entry = &mut self.entries[key as usize];
         entry.answer.used = true;
         if entry.stamp == epochs.stamp(scope, entry.answer.area) {
-            Found::Current(Memo(key))
+            CacheLookup::Current(Memo(key))
         } else {
-            Found::Outdated(Memo(key))
+            CacheLookup::Outdated(Memo(key))
         }
     }
 
@@ -195,7 +195,7 @@ impl Cache {
     /// Whether to cache the answer for a subject that has no entry. `hash` is the subject's hash.
     pub(super) fn admits(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         subject.len() <= CACHED_SUBJECT_BYTES_MAX
-            && (!self.is_selective() || self.admission_filter.note_lookup(Tag::new(scope, hash)))
+            && (!self.is_selective() || self.admission_filter.record_lookup(Tag::new(scope, hash)))
     }
 
     /// Whether the cache admits only subjects that are looked up repeatedly.
@@ -261,7 +261,7 @@ impl Cache {
 
     /// Invalidates the answers for one subject of an account, after its literal pattern was added,
     /// changed or removed.
-    pub(super) fn outdate(&mut self, account: AccountId, subject: &[u8], hash: u64) {
+    pub(super) fn invalidate(&mut self, account: AccountId, subject: &[u8], hash: u64) {
         for index in 0..self.audiences.len() {
             let scope = Scope::new(account, self.audiences[index]);
             if let Some(key) = self.find(scope, subject, hash) {
@@ -335,7 +335,7 @@ impl Cache {
         if bytes > self.bytes_max {
             return false;
         }
-        for _ in 0..DROPPED_AT_ONCE {
+        for _ in 0..EVICTIONS_PER_INSERT_MAX {
             let has_room = self.bytes + bytes <= self.bytes_max;
             if has_room && self.entries.len() < CACHED_SUBJECTS_MAX {
                 return true;
@@ -352,7 +352,7 @@ impl Cache {
     /// Picks an eviction victim with CLOCK: an entry that was used since the hand last passed it
     /// gets a second chance.
     fn least_used(&mut self) -> usize {
-        for _ in 0..LOOKED_AT {
+        for _ in 0..EVICTION_SCAN_MAX {
             self.hand = (self.hand + 1) % self.entries.len();
             if !std::mem::take(&mut self.entries[self.hand].answer.used) {
                 break;

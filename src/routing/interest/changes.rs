@@ -20,7 +20,7 @@ use crate::account::{Accounts, StreamImport};
 use std::sync::Arc;
 use trunkline_base::budget::{Budget, price};
 use trunkline_base::ids::{AccountId, ShardId, Slot};
-use trunkline_base::limits::{QUEUE_GROUPS_MAX, TWINS_MAX, WALK_NODES_MAX};
+use trunkline_base::limits::{IDENTICAL_SUBSCRIPTIONS_MAX, QUEUE_GROUPS_MAX, WALK_NODES_MAX};
 use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
 use trunkline_base::subject::{Pattern, user_inbox};
@@ -74,8 +74,8 @@ pub struct NewSubscription<'a> {
 pub enum LimitExceeded {
     /// The pattern has [`QUEUE_GROUPS_MAX`] queue groups.
     Groups,
-    /// The connection already has [`TWINS_MAX`] subscriptions that duplicate the pattern of another
-    /// of its subscriptions.
+    /// The connection already has [`IDENTICAL_SUBSCRIPTIONS_MAX`] subscriptions that duplicate the
+    /// pattern of another of its subscriptions.
     Twins,
     /// Lookups would have to visit more than [`WALK_NODES_MAX`] trie nodes.
     Wildcards,
@@ -132,12 +132,12 @@ impl Interest {
     }
 
     /// Applies an interest update from another shard.
-    pub fn peer_wants(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
+    pub fn apply_peer_update(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         let layer = wants.layer;
         let queue = wants.queue;
         let weight = wants.weight;
         if layer.is_links() && !queue.is_empty() {
-            return self.peer_link_wants(peer, wants);
+            return self.apply_peer_link_update(peer, wants);
         }
         let pattern = Pattern::new(wants.pattern).expect("shards announce what they have checked");
         let key = self.patterns.key(layer, pattern);
@@ -217,7 +217,7 @@ impl Interest {
         self.budget
             .charge(price::LOOK_UP + key.bytes().len() / price::SUBJECT_BYTES);
         self.watches.note(key.layer.account(), key.bytes());
-        outdate(&mut self.cache, &mut self.epochs, key);
+        invalidate(&mut self.cache, &mut self.epochs, key);
     }
 
     /// Adds a subscription to a layer.
@@ -227,7 +227,7 @@ impl Interest {
         wish: &NewSubscription<'_>,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> SubscriptionId {
-        self.budget.charge(price_of_change(key));
+        self.budget.charge(change_cost(key));
         let pattern = match self.patterns.find(key) {
             Some(id) => id,
             None => self.add_pattern(key),
@@ -266,7 +266,7 @@ impl Interest {
             self.delivery_counts.mark_user_inbox(id);
         }
         self.watches.note(key.layer.account(), key.bytes());
-        outdate(&mut self.cache, &mut self.epochs, key);
+        invalidate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
             announce(&InterestUpdate {
                 layer: key.layer,
@@ -364,7 +364,9 @@ impl Interest {
     /// may accept patterns concurrently without knowing of each other's, so the limits can briefly
     /// be exceeded by a factor of the number of shards.
     fn check(&mut self, wish: &NewSubscription<'_>, key: Key<'_>) -> Result<(), LimitExceeded> {
-        if self.subscription_counts.twins_of(wish.slot) >= TWINS_MAX && self.has_twin(wish, key) {
+        if self.subscription_counts.twins_of(wish.slot) >= IDENTICAL_SUBSCRIPTIONS_MAX
+            && self.has_twin(wish, key)
+        {
             return Err(LimitExceeded::Twins);
         }
         self.check_one(key, wish.queue)?;
@@ -405,7 +407,7 @@ impl Interest {
             return Ok(());
         }
         // The exact number of visits is only known after adding the pattern.
-        self.budget.charge(2 * price_of_change(key));
+        self.budget.charge(2 * change_cost(key));
         let (before, after) = self.patterns.visits_with(key.layer, pattern);
         if after > WALK_NODES_MAX && after > before {
             return Err(LimitExceeded::Wildcards);
@@ -441,9 +443,9 @@ impl Interest {
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let key = self.patterns.key_of(id);
-        self.budget.charge(price_of_change(key));
+        self.budget.charge(change_cost(key));
         self.watches.note(key.layer.account(), key.bytes());
-        outdate(&mut self.cache, &mut self.epochs, key);
+        invalidate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
             announce(&InterestUpdate {
                 layer: key.layer,
@@ -468,17 +470,17 @@ impl Interest {
 }
 
 /// Invalidates the cached answers that a pattern can affect.
-fn outdate(cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
+fn invalidate(cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
     let account = key.layer.account();
     match key.text {
-        Text::Literal { bytes, hash } => cache.outdate(account, bytes, hash),
-        Text::Wildcard(pattern) => epochs.move_on(account, pattern),
+        Text::Literal { bytes, hash } => cache.invalidate(account, bytes, hash),
+        Text::Wildcard(pattern) => epochs.advance(account, pattern),
     }
 }
 
 /// The cost of adding or removing a subscription, locally or on another shard. The trie stores
 /// wildcard patterns token by token.
-fn price_of_change(key: Key<'_>) -> usize {
+fn change_cost(key: Key<'_>) -> usize {
     match key.text {
         Text::Literal { .. } => price::SUBSCRIPTION,
         Text::Wildcard(pattern) => {

@@ -5,7 +5,7 @@
 //! outlive the grant, and a consumer's filter can change. So each delivery is also checked on the
 //! receiving shard.
 
-use crate::auth::{AckStem, Permissions, Scope};
+use crate::auth::{AckPrefix, Permissions, Scope};
 use std::cell::RefCell;
 use std::sync::Arc;
 use trunkline_base::ids::Slot;
@@ -21,7 +21,7 @@ pub(super) struct DeliveryPermissions(Vec<Option<Box<GrantedStreams>>>);
 #[derive(Debug)]
 struct GrantedStreams {
     permissions: Arc<Permissions>,
-    remembered: RefCell<Vec<(AckStem, Scope)>>,
+    remembered: RefCell<Vec<(AckPrefix, Scope)>>,
 }
 
 impl DeliveryPermissions {
@@ -70,7 +70,7 @@ impl GrantedStreams {
     #[cold]
     fn learn(&self, shown: &[u8], reply: &[u8]) -> bool {
         let (Some(grants), Some((stem, stream, _))) =
-            (self.permissions.grants(), AckStem::of(reply))
+            (self.permissions.grants(), AckPrefix::of(reply))
         else {
             return !reply.starts_with(b"$JS.ACK.");
         };

@@ -55,7 +55,7 @@ impl<const N: usize> Counters<N> {
         self.0[index % N]
     }
 
-    fn move_on(&mut self, index: usize) {
+    fn advance(&mut self, index: usize) {
         let counter = &mut self.0[index % N];
         *counter = counter.wrapping_add(STEP);
     }
@@ -63,7 +63,7 @@ impl<const N: usize> Counters<N> {
 
 /// The indices of the counters for a subject's first tokens.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Area {
+pub(super) struct EpochIndices {
     first: u16,
     second: u16,
 }
@@ -97,44 +97,44 @@ impl Epochs {
     }
 
     /// Invalidates the account's answers that `pattern` could affect.
-    pub(super) fn move_on(&mut self, account: AccountId, pattern: Pattern<'_>) {
+    pub(super) fn advance(&mut self, account: AccountId, pattern: Pattern<'_>) {
         let prefix = literal_prefix(pattern);
         match subject::tokens(prefix).take(2).count() {
-            _ if prefix.is_empty() => self.accounts.move_on(account.index()),
+            _ if prefix.is_empty() => self.accounts.advance(account.index()),
             1 => {
                 let counter = self.counter_of(account, prefix);
-                self.first.move_on(usize::from(counter));
+                self.first.advance(usize::from(counter));
             }
             _ => {
                 let [_, both] = first_tokens(prefix);
                 let counter = self.counter_of(account, both);
-                self.second.move_on(usize::from(counter));
+                self.second.advance(usize::from(counter));
             }
         }
     }
 
     /// Invalidates all answers of an account.
-    pub(super) fn move_account(&mut self, account: AccountId) {
-        self.accounts.move_on(account.index());
+    pub(super) fn invalidate_account(&mut self, account: AccountId) {
+        self.accounts.advance(account.index());
     }
 
     /// Invalidates all answers. Each depends on one of the `first` counters.
-    pub(super) fn move_all(&mut self) {
+    pub(super) fn invalidate_all(&mut self) {
         for counter in self.first.0.iter_mut() {
             *counter = counter.wrapping_add(STEP);
         }
     }
 
-    pub(super) fn area_of(&self, account: AccountId, subject: &[u8]) -> Area {
+    pub(super) fn area_of(&self, account: AccountId, subject: &[u8]) -> EpochIndices {
         let [first, both] = first_tokens(subject);
-        Area {
+        EpochIndices {
             first: self.counter_of(account, first),
             second: self.counter_of(account, both),
         }
     }
 
     #[inline]
-    pub(super) fn stamp(&self, scope: Scope, area: Area) -> Stamp {
+    pub(super) fn stamp(&self, scope: Scope, area: EpochIndices) -> Stamp {
         let account = self.accounts.at(scope.account().index());
         let first = self.first.at(usize::from(area.first));
         let second = self.second.at(usize::from(area.second));
@@ -185,7 +185,7 @@ mod tests {
         let before = scopes.map(|scope| epochs.stamp(scope, area));
         assert_ne!(before[0], before[1]);
         assert_eq!(before.map(Stamp::scope), scopes);
-        epochs.move_on(account, Pattern::new(pattern.as_bytes()).expect("valid"));
+        epochs.advance(account, Pattern::new(pattern.as_bytes()).expect("valid"));
         let after = scopes.map(|scope| epochs.stamp(scope, area));
         assert_eq!(after[0] == before[0], after[1] == before[1]);
         assert!(

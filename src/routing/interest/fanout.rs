@@ -12,11 +12,11 @@
 //! The head of a delivery is the same for every message with a given subject and subscription. The
 //! client dialect encodes it once, when the answer is built, and the answer stores it.
 
-use super::epochs::Area;
+use super::epochs::EpochIndices;
 use super::groups::GroupId;
 use super::stream_leaders::RemoteStream;
 use super::subscription_counts::FEW;
-use super::{LinkPlace, SubscriptionId};
+use super::{LinkLocation, SubscriptionId};
 use std::ops::Range;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -36,7 +36,7 @@ pub struct Answer {
     subject_len: u16,
     /// Cache bookkeeping. It is stored here because it fits in the padding, and a cache entry must
     /// not exceed one cache line.
-    pub(super) area: Area,
+    pub(super) area: EpochIndices,
     pub(super) used: bool,
     pub(super) kind: AnswerKind,
 }
@@ -97,7 +97,7 @@ pub struct Fanout {
     pub(super) lacks_heads: bool,
     /// An index of `groups` by name, used when there are many.
     pub(super) names: KeyTable,
-    /// The cost of the local deliveries, excluding the message's tail ([`Fanout::price_here`]).
+    /// The cost of the local deliveries, excluding the message's tail ([`Fanout::local_cost`]).
     pub(super) price_of_heads: usize,
     /// The number of plain subscriptions on the busiest other shard, if it is large.
     /// `price_of_load` is the cost of their heads.
@@ -139,8 +139,8 @@ pub struct GroupFanout {
     pub far: Vec<(Slot, u32)>,
     /// The links of other shards whose members are counted in `elsewhere`. `far_elsewhere` lists
     /// those with far members.
-    pub links_elsewhere: Vec<(LinkPlace, u32)>,
-    pub far_elsewhere: Vec<(LinkPlace, u32)>,
+    pub links_elsewhere: Vec<(LinkLocation, u32)>,
+    pub far_elsewhere: Vec<(LinkLocation, u32)>,
     /// The total member count, from which a random pick is drawn.
     pub weight: u32,
 }
@@ -173,7 +173,7 @@ impl Answer {
             head: Head::new(scratch),
             recipients,
             subject_len,
-            area: Area::default(),
+            area: EpochIndices::default(),
             used: true,
             kind: AnswerKind::Particular,
         }
@@ -254,7 +254,7 @@ impl Answer {
 
     /// The cost of a delivery to [`Recipients::One`]. The head may be much longer than the message.
     #[inline]
-    pub fn price_of_one(&self) -> usize {
+    pub fn single_delivery_cost(&self) -> usize {
         price::DELIVERY + self.head_of_one().len() / price::COPIED
     }
 
@@ -307,19 +307,19 @@ impl Fanout {
     /// busiest other shard if that is significant.
     #[inline]
     pub fn price(&self, tail_len: usize) -> usize {
-        self.price_here(tail_len) + self.price_elsewhere(tail_len)
+        self.local_cost(tail_len) + self.remote_shard_cost(tail_len)
     }
 
     /// The cost of all local deliveries.
     #[inline]
-    pub fn price_here(&self, tail_len: usize) -> usize {
-        self.price_of_heads + self.width() * price_of_tail(tail_len)
+    pub fn local_cost(&self, tail_len: usize) -> usize {
+        self.price_of_heads + self.width() * tail_cost(tail_len)
     }
 
     /// The cost of a message on the busiest other shard, or 0 if it is insignificant.
     #[inline]
-    pub fn price_elsewhere(&self, tail_len: usize) -> usize {
-        self.price_of_load + self.load * price_of_tail(tail_len)
+    pub fn remote_shard_cost(&self, tail_len: usize) -> usize {
+        self.price_of_load + self.load * tail_cost(tail_len)
     }
 
     /// Whether a message causes significant work on another shard.
@@ -401,7 +401,7 @@ impl GroupFanout {
             + (self.links.capacity() + self.far.capacity()) * size_of::<(Slot, u32)>()
             + self.elsewhere.capacity() * size_of::<(ShardId, u32)>()
             + (self.links_elsewhere.capacity() + self.far_elsewhere.capacity())
-                * size_of::<(LinkPlace, u32)>()
+                * size_of::<(LinkLocation, u32)>()
     }
 }
 
@@ -434,7 +434,7 @@ impl Target {
 
 /// The cost of copying a tail once, on top of the cost of the delivery.
 #[inline]
-fn price_of_tail(len: usize) -> usize {
+fn tail_cost(len: usize) -> usize {
     len.min(SHARED_TAIL_BYTES) / price::COPIED
 }
 

@@ -5,7 +5,7 @@
 //! thousands of groups or members, and the shard's other clients wait while its subscriptions are
 //! removed.
 
-use super::{LinkPlace, PatternId, SubscriptionId};
+use super::{LinkLocation, PatternId, SubscriptionId};
 use std::hash::BuildHasher;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::key_map::KeyMap;
@@ -36,7 +36,7 @@ pub(super) struct Group {
     /// The member count behind each link on this shard.
     pub(super) links: Vec<(Slot, u32)>,
     /// The member count behind each link on other shards.
-    pub(super) links_elsewhere: Vec<(LinkPlace, u32)>,
+    pub(super) links_elsewhere: Vec<(LinkLocation, u32)>,
     pub(super) pattern: PatternId,
     /// The group's index in its pattern's list of groups.
     index: usize,
@@ -126,7 +126,7 @@ impl Groups {
     }
 
     /// Sets the member count behind a link on another shard.
-    pub(super) fn set_linked_elsewhere(&mut self, id: GroupId, link: LinkPlace, weight: u32) {
+    pub(super) fn set_linked_elsewhere(&mut self, id: GroupId, link: LinkLocation, weight: u32) {
         set_weight(&mut self.all[id].links_elsewhere, link, weight);
     }
 

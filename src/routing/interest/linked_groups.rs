@@ -10,7 +10,7 @@ use trunkline_base::subject::Pattern;
 
 /// The shard and slot of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LinkPlace {
+pub struct LinkLocation {
     pub shard: ShardId,
     pub slot: Slot,
 }
@@ -24,12 +24,12 @@ pub(super) fn group_of_link(queue: &[u8], link: Slot) -> Vec<u8> {
 impl Interest {
     /// Applies an announcement whose group name is a [`group_of_link`].
     #[inline(never)]
-    pub(super) fn peer_link_wants(&mut self, shard: ShardId, wants: &InterestUpdate<'_>) {
+    pub(super) fn apply_peer_link_update(&mut self, shard: ShardId, wants: &InterestUpdate<'_>) {
         let parts = wants.queue.split_last_chunk();
         let (queue, slot) = parts.expect("the slot follows the name");
         let slot = Slot(u32::from_le_bytes(*slot));
         let group = (wants.layer, wants.pattern, queue);
-        self.set_linked_elsewhere(group, LinkPlace { shard, slot }, wants.weight);
+        self.set_linked_elsewhere(group, LinkLocation { shard, slot }, wants.weight);
     }
 
     /// Tells a migrated link's new shard that this group is no longer behind the old `link`. That
@@ -51,7 +51,7 @@ impl Interest {
 
     /// Applies an update from [`Interest::announce_moved_group`], if it is addressed to
     /// `this_shard`.
-    pub fn note_moved_group(
+    pub fn apply_moved_group(
         &mut self,
         peer: ShardId,
         this_shard: ShardId,
@@ -61,7 +61,7 @@ impl Interest {
             return;
         }
         for layer in LinkLayer::ALL.map(|layer| layer.of(wants.layer.account())) {
-            self.peer_link_wants(
+            self.apply_peer_link_update(
                 peer,
                 &InterestUpdate::new(layer, wants.pattern, wants.queue, 0),
             );
@@ -73,7 +73,7 @@ impl Interest {
     pub fn set_linked_elsewhere(
         &mut self,
         (layer, pattern, queue): (Layer, &[u8], &[u8]),
-        link: LinkPlace,
+        link: LinkLocation,
         weight: u32,
     ) {
         let pattern = Pattern::new(pattern).expect("shards announce what they have checked");

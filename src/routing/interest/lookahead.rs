@@ -26,7 +26,7 @@ pub struct Lookahead {
 const AHEAD: usize = 16;
 
 /// Minimum number of cached answers at which lookahead pays off. That many take 256 KiB.
-const WORTH_IT_FROM: usize = 4096;
+const LOOKAHEAD_CACHED_MIN: usize = 4096;
 
 impl Lookahead {
     /// Sets the memo of the next message.
@@ -52,7 +52,7 @@ impl Lookahead {
             return;
         }
         self.last = memo;
-        if self.next == self.count && interest.cached_count() >= WORTH_IT_FROM {
+        if self.next == self.count && interest.cached_count() >= LOOKAHEAD_CACHED_MIN {
             self.look_up_batch(interest, subjects());
         }
     }

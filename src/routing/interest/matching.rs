@@ -3,7 +3,7 @@
 //! Invariant: an answer is built from patterns, and contains exactly those subscriptions and import
 //! subscriptions of its account that are in the audience.
 
-use super::cache::Found;
+use super::cache::CacheLookup;
 use super::delivery_counts::DeliveryCounts;
 use super::fanout::{Answer, AnswerKind, GroupFanout, Hop, Recipients};
 use super::patterns::Patterns;
@@ -63,7 +63,7 @@ impl Interest {
     #[inline(always)]
     pub fn answer(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Known<'_>> {
         match self.cache.look_up(scope, subject, *memo, &self.epochs) {
-            Found::Current(found) => *memo = found,
+            CacheLookup::Current(found) => *memo = found,
             missed => match self.make(scope, subject, missed)? {
                 Made::Remembered(made) => *memo = made,
                 Made::Once => return Some(self.known_once()),
@@ -115,17 +115,17 @@ impl Interest {
     }
 
     #[inline(never)]
-    fn make(&mut self, scope: Scope, subject: &[u8], missed: Found) -> Option<Made> {
+    fn make(&mut self, scope: Scope, subject: &[u8], missed: CacheLookup) -> Option<Made> {
         self.usage.misses += 1;
         self.budget.charge(subject.len() / price::SUBJECT_BYTES);
         let subject = Subject::new(subject)?;
         let hash = self.hasher.hash_bytes(subject.as_bytes());
-        let is_absent = matches!(missed, Found::Absent);
+        let is_absent = matches!(missed, CacheLookup::Absent);
         if is_absent && self.answer_for_key(scope, subject.as_bytes(), hash) {
             return Some(Made::Once);
         }
         let is_once = is_absent && self.is_used_once(subject.as_bytes());
-        if !is_once && let Some(made) = self.make_remembered(scope, subject, hash, missed) {
+        if !is_once && let Some(made) = self.resolve_and_cache(scope, subject, hash, missed) {
             match made {
                 Ok(memo) => return Some(Made::Remembered(memo)),
                 Err(answer) => self.once = answer,
@@ -138,14 +138,14 @@ impl Interest {
 
     /// Builds an answer and caches it. Returns the answer as the error if it does not fit, and
     /// `None` if the cache does not admit the subject.
-    pub(super) fn make_remembered(
+    pub(super) fn resolve_and_cache(
         &mut self,
         scope: Scope,
         subject: Subject<'_>,
         hash: u64,
-        missed: Found,
+        missed: CacheLookup,
     ) -> Option<Result<Memo, Answer>> {
-        if let Found::Outdated(memo) = missed {
+        if let CacheLookup::Outdated(memo) = missed {
             let answer = self.resolve(scope, subject, hash);
             return Some(self.cache.refresh(memo, answer, hash, &self.epochs));
         }
@@ -248,7 +248,7 @@ impl Interest {
             (false, false) => AnswerKind::OpenEnded,
         };
         if !own.hidden.is_empty() {
-            own.keep_shown(&mut scratch.plain, &mut scratch.left_out, bytes);
+            own.retain_permitted(&mut scratch.plain, &mut scratch.left_out, bytes);
             if !scratch.left_out.is_empty() {
                 kind = AnswerKind::Filtered;
             }

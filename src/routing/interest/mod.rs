@@ -90,7 +90,7 @@ pub use changes::{InterestUpdate, LimitExceeded, NewSubscription};
 pub use delivery_counts::DeliveryCounts;
 pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
 pub(crate) use groups::sum as sum_of_weights;
-pub use linked_groups::LinkPlace;
+pub use linked_groups::LinkLocation;
 pub use listing::{Listed, Usage};
 pub use lookahead::Lookahead;
 pub use matching::Known;
@@ -175,7 +175,7 @@ impl Interest {
 
     /// Makes a new shard store most patterns of other shards only as hashes. It then has no ledger,
     /// and must not get a link before [`Interest::end_naming`].
-    pub fn do_without_names(&mut self) {
+    pub fn use_hashed_patterns(&mut self) {
         self.hashed = Some(HashedPatterns::new(self.hasher.clone()));
     }
 
@@ -192,10 +192,10 @@ impl Interest {
         self.cache.bytes_max = bytes;
     }
 
-    /// Frees some unused memory. The shard calls this every [`GIVE_BACK_EVERY`] while
-    /// [`Interest::has_to_give_back`] is true.
+    /// Frees some unused memory. The shard calls this every [`RECLAIM_INTERVAL`] while
+    /// [`Interest::has_reclaimable_memory`] is true.
     ///
-    /// [`GIVE_BACK_EVERY`]: trunkline_base::limits::GIVE_BACK_EVERY
+    /// [`RECLAIM_INTERVAL`]: trunkline_base::limits::RECLAIM_INTERVAL
     pub fn give_back(&mut self) {
         self.cache.age();
         self.once = Answer::empty();
@@ -206,7 +206,7 @@ impl Interest {
     }
 
     /// Whether there are cached answers or buffers that may later be freed.
-    pub fn has_to_give_back(&self) -> bool {
+    pub fn has_reclaimable_memory(&self) -> bool {
         let has_old_tallies = self.own.subscriptions.is_empty() && self.delivery_counts.len() > 0;
         let has_answers = self.cache.len() > 0 || self.once.heap_bytes() > 0;
         has_answers || self.scratch.is_large() || has_old_tallies
@@ -225,7 +225,7 @@ impl Interest {
     }
 
     /// Omits a connection from new answers for these subjects. If the connection has subscriptions,
-    /// the caller must also call [`Interest::outdate_all`].
+    /// the caller must also call [`Interest::invalidate_all_answers`].
     pub fn hide(&mut self, slot: Slot, hidden: Option<Arc<PatternSet>>) {
         match hidden {
             Some(subjects) => self.own.hidden.insert(
@@ -264,7 +264,7 @@ impl Interest {
 
     /// Charges the work of [`Subscribers::is_shown_hidden`].
     #[inline]
-    pub fn pay_for_hiding(&mut self) {
+    pub fn charge_deny_checks(&mut self) {
         self.budget.charge(self.own.meter.take());
     }
 
@@ -305,10 +305,10 @@ impl Interest {
     /// search to the budget.
     #[inline]
     pub fn withholds(&mut self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
-        self.own.is_beyond_grants(id, shown, reply)
-            || self.own.hides_some() && {
+        self.own.is_outside_grants(id, shown, reply)
+            || self.own.has_denied_subjects() && {
                 let is_hidden = self.own.is_shown_hidden(id, shown);
-                self.pay_for_hiding();
+                self.charge_deny_checks();
                 is_hidden
             }
     }

@@ -20,7 +20,7 @@
 //! Gain: a flood of replies takes 25 % more processor time without the shared answer, and 33 % more
 //! without the sampling. `kv-get --window 64` takes 12 % more without the bucket's answer.
 
-use super::cache::Found;
+use super::cache::CacheLookup;
 use super::fanout::{AnswerKind, Recipients};
 use super::matching::hops;
 use super::space::{Layer, Scope};
@@ -33,7 +33,7 @@ const ACK: &[u8] = b"$JS.ACK.";
 const BEFORE_KEYS: [&[u8]; 2] = [b"$KV.", b"$JS.API.DIRECT.GET."];
 
 /// Only one in this many replies is offered to the cache. A busy inbox is still cached soon.
-const REPLIES_A_SAMPLE: u8 = 31;
+const REPLY_SAMPLE_INTERVAL: u8 = 31;
 
 impl Interest {
     /// Whether an uncached subject is so unlikely to recur that it is not offered to the cache. The
@@ -41,7 +41,7 @@ impl Interest {
     #[inline]
     pub(super) fn is_used_once(&mut self, subject: &[u8]) -> bool {
         if subject.starts_with(INBOX_PREFIX) && self.cache.is_selective() {
-            self.scratch.replies = (self.scratch.replies + 1) % REPLIES_A_SAMPLE;
+            self.scratch.replies = (self.scratch.replies + 1) % REPLY_SAMPLE_INTERVAL;
             return self.scratch.replies != 0;
         }
         subject.starts_with(ACK)
@@ -177,8 +177,8 @@ impl Interest {
         general.push(b'*');
         let last = self.scratch.general_memo;
         let memo = match self.cache.look_up(scope, &general, last, &self.epochs) {
-            Found::Current(memo) => Some(memo),
-            Found::Absent if !may_be_new => None,
+            CacheLookup::Current(memo) => Some(memo),
+            CacheLookup::Absent if !may_be_new => None,
             missed => self.remember_general(scope, &general, missed),
         };
         self.scratch.general = general;
@@ -187,10 +187,15 @@ impl Interest {
     }
 
     #[inline(never)]
-    fn remember_general(&mut self, scope: Scope, general: &[u8], missed: Found) -> Option<Memo> {
+    fn remember_general(
+        &mut self,
+        scope: Scope,
+        general: &[u8],
+        missed: CacheLookup,
+    ) -> Option<Memo> {
         self.budget.charge(general.len() / price::SUBJECT_BYTES);
         let hash = self.hasher.hash_bytes(general);
-        self.make_remembered(scope, Subject::new(general)?, hash, missed)?
+        self.resolve_and_cache(scope, Subject::new(general)?, hash, missed)?
             .ok()
     }
 }

@@ -11,7 +11,7 @@ impl Interest {
     }
 
     /// Whether a subject may have several recipients, or one on another shard.
-    pub fn is_heard_widely(&mut self, scope: Scope, subject: &[u8]) -> bool {
+    pub fn has_wide_interest(&mut self, scope: Scope, subject: &[u8]) -> bool {
         let known = self.answer(scope, subject, &mut Memo::default());
         known.is_some_and(|known| {
             !matches!(
@@ -22,7 +22,7 @@ impl Interest {
     }
 
     /// Whether the queue group `name` has a member that matches the subject.
-    pub fn is_heard_in_group(&mut self, scope: Scope, subject: &[u8], name: &[u8]) -> bool {
+    pub fn has_group_interest(&mut self, scope: Scope, subject: &[u8], name: &[u8]) -> bool {
         let known = self.answer(scope, subject, &mut Memo::default());
         known.is_some_and(|known| match known.answer.recipients() {
             Recipients::Many(fanout) => known.subscribers.group_named(fanout, name).is_some(),

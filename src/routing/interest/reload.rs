@@ -23,14 +23,14 @@ impl Interest {
         let changed = accounts.changed_since(&before);
         // All accounts import services from the system account.
         if changed.contains(&accounts.system()) {
-            self.outdate_all();
+            self.invalidate_all_answers();
         }
         for account in &*changed {
-            self.epochs.move_account(*account);
+            self.epochs.invalidate_account(*account);
         }
         let changed = changed.iter().copied();
         changed
-            .filter(|id| !accounts.has_streams_like(&before, *id))
+            .filter(|id| !accounts.has_same_stream_imports(&before, *id))
             .collect()
     }
 
@@ -44,8 +44,8 @@ impl Interest {
     }
 
     /// Invalidates all cached answers.
-    pub fn outdate_all(&mut self) {
-        self.epochs.move_all();
+    pub fn invalidate_all_answers(&mut self) {
+        self.epochs.invalidate_all();
     }
 
     /// The queue group of a subscription. Empty for a plain one.

@@ -119,14 +119,14 @@ impl Remote {
     /// Filters out of `shards` those that no longer have links in `layer`.
     #[inline]
     pub(super) fn counting(&self, layer: Layer, shards: ShardSet) -> ShardSet {
-        let deserted = layer.place_among_links().map(|place| self.deserted[place]);
+        let deserted = layer.link_layer_index().map(|place| self.deserted[place]);
         shards.without(deserted.unwrap_or(ShardSet::EMPTY))
     }
 
     /// Counts a new pattern, if it is in a layer of links.
     #[inline]
     pub(super) fn count_added(&mut self, layer: Layer) {
-        if let Some(place) = layer.place_among_links() {
+        if let Some(place) = layer.link_layer_index() {
             self.of_layers[place] += 1;
             self.patterns += 1;
         }
@@ -134,7 +134,7 @@ impl Remote {
 
     #[inline]
     pub(super) fn count_removed(&mut self, layer: Layer) {
-        if let Some(place) = layer.place_among_links() {
+        if let Some(place) = layer.link_layer_index() {
             self.of_layers[place] -= 1;
             self.patterns -= 1;
         }
@@ -191,7 +191,7 @@ impl Interest {
         let deserted = &mut self.remote.deserted[layer as usize];
         if deserted.contains(shard) == has_links {
             deserted.set(shard, !has_links);
-            self.outdate_all();
+            self.invalidate_all_answers();
         }
     }
 }
@@ -314,7 +314,7 @@ impl LinkInterest {
             (false, false) | (true, true) => {}
         }
         if !queue.is_empty() {
-            self.weigh_group(interest, id, weight, announce);
+            self.set_group_weight(interest, id, weight, announce);
         } else if was_listed != (weight > 0) {
             self.list(interest, id, weight > 0, announce);
         }
@@ -360,7 +360,7 @@ impl LinkInterest {
         } else if let Some(group) = self.groups.pop() {
             let pattern = interest.own.groups.get(group).pattern;
             count(interest, pattern);
-            self.weigh_group(interest, group, 0, announce);
+            self.set_group_weight(interest, group, 0, announce);
         } else {
             return false;
         }
@@ -429,7 +429,7 @@ impl LinkInterest {
         interest.changed(pattern, b"", weight, announce);
     }
 
-    fn weigh_group(
+    fn set_group_weight(
         &self,
         interest: &mut Interest,
         group: GroupId,

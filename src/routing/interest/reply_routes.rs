@@ -59,6 +59,6 @@ impl Interest {
         }
         self.watches.note(account, subject);
         let hash = self.hasher.hash_bytes(subject);
-        self.cache.outdate(account, subject, hash);
+        self.cache.invalidate(account, subject, hash);
     }
 }

@@ -57,7 +57,7 @@ const LINKS: u8 = 2;
 // `LAYERS`.
 const PULLS: u8 = 5;
 const REPLY_ROUTES: u8 = 6;
-const BOOK: u8 = 7;
+const INTEREST_TABLE: u8 = 7;
 const MOVED_GROUPS: u8 = 8;
 /// An [`Audience`] bit that does not correspond to a layer.
 const NO_IMPORTS: u8 = 4;
@@ -101,7 +101,7 @@ impl Layer {
 
     /// Tags announcements of a link's entries in an account's interest table.
     pub const fn interest_table(account: AccountId) -> Layer {
-        Layer(account.0 | (BOOK as u32) << ACCOUNT_BITS)
+        Layer(account.0 | (INTEREST_TABLE as u32) << ACCOUNT_BITS)
     }
 
     /// Tags announcements of the queue groups of a link that migrated to another shard.
@@ -138,7 +138,7 @@ impl Layer {
 
     /// The index of a link layer in [`LinkLayer::ALL`].
     #[inline]
-    pub(super) fn place_among_links(self) -> Option<usize> {
+    pub(super) fn link_layer_index(self) -> Option<usize> {
         self.is_links().then(|| self.kind() - usize::from(LINKS))
     }
 

@@ -16,7 +16,7 @@ impl Interest {
     /// Whether any connection has denied subjects. If so, a stem cannot stand in for its subjects.
     #[inline]
     pub fn hides_subjects(&self) -> bool {
-        self.own.hides_some()
+        self.own.has_denied_subjects()
     }
 
     /// Whether a subject's recipients may differ from those of its stem.

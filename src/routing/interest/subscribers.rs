@@ -160,7 +160,7 @@ impl Subscribers {
     }
 
     /// Whether any connection has denied subjects.
-    pub fn hides_some(&self) -> bool {
+    pub fn has_denied_subjects(&self) -> bool {
         !self.hidden.is_empty()
     }
 
@@ -222,7 +222,7 @@ impl Subscribers {
 
     /// Whether a delivery falls outside the grants of the subscription's user.
     #[inline]
-    pub fn is_beyond_grants(&self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
+    pub fn is_outside_grants(&self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
         !self.delivery_permissions.is_empty()
             && (self
                 .delivery_permissions
@@ -241,7 +241,7 @@ impl Subscribers {
 
     /// Moves the plain subscriptions to which a subject is denied into `left_out`. A connection may
     /// have thousands, so its rules are evaluated only once.
-    pub(super) fn keep_shown(
+    pub(super) fn retain_permitted(
         &self,
         plain: &mut Vec<SubscriptionId>,
         left_out: &mut Vec<SubscriptionId>,
@@ -311,7 +311,7 @@ impl Subscribers {
                 self.list_members(&mut fanout, group, subject);
                 fanout.hides_from_members |= group.here < all;
             } else {
-                fanout.hides_from_members |= self.hides_some();
+                fanout.hides_from_members |= self.has_denied_subjects();
                 fanout.unlisted = fanout.unlisted.saturating_add(group.here);
             }
             if !group.links_elsewhere.is_empty() {
@@ -407,7 +407,7 @@ impl Subscribers {
     /// linearly.
     fn names_of(&self, groups: &[GroupFanout]) -> KeyTable {
         let mut names = KeyTable::new();
-        if groups.len() > GROUPS_COMPARED {
+        if groups.len() > LINEAR_SEARCH_GROUPS_MAX {
             for (index, group) in (0..).zip(groups) {
                 names.insert(self.groups.name_hash(&group.name), index);
             }
@@ -441,4 +441,4 @@ fn far<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
 }
 
 /// Maximum number of groups in an answer that are searched linearly.
-const GROUPS_COMPARED: usize = 8;
+const LINEAR_SEARCH_GROUPS_MAX: usize = 8;

@@ -72,7 +72,7 @@ impl SubscriptionCounts {
             }
         }
         if is_twin {
-            self.note_twin(slot);
+            self.count_twin(slot);
         }
         count
     }
@@ -115,7 +115,7 @@ impl SubscriptionCounts {
         let count = self.queued.get_or_default((pattern, slot));
         *count += 1;
         if *count > 1 {
-            self.note_twin(slot);
+            self.count_twin(slot);
         }
     }
 
@@ -197,7 +197,7 @@ impl SubscriptionCounts {
         *share
     }
 
-    fn note_twin(&mut self, slot: Slot) {
+    fn count_twin(&mut self, slot: Slot) {
         let index = slot.index();
         if self.twins.len() <= index {
             self.twins.resize(index + 1, 0);

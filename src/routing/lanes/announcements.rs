@@ -54,18 +54,18 @@ impl Announcements {
         } = self;
         let key = (wants.layer.number(), wants.pattern, wants.queue);
         let hash = secret.hash_one(key);
-        if let Some(place) = places.find(hash, |place| parcel.wants_at(*place) == key) {
+        if let Some(place) = places.find(hash, |place| parcel.interest_key_at(*place) == key) {
             return parcel.replace_weight(*place, wants.weight);
         }
-        let place = parcel.put_wants(wants);
+        let place = parcel.put_interest_update(wants);
         places.insert_unique(hash, place, |place| {
-            secret.hash_one(parcel.wants_at(*place))
+            secret.hash_one(parcel.interest_key_at(*place))
         });
     }
 
     /// Appends an announcement that is never coalesced with another.
     pub(super) fn append(&mut self, wants: &InterestUpdate<'_>) {
-        self.parcel.put_wants(wants);
+        self.parcel.put_interest_update(wants);
     }
 
     /// Takes the announcements for the next push. `None` if there are none.

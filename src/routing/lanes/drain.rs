@@ -34,12 +34,12 @@ pub(super) struct Drain {
     left: Vec<usize>,
     /// The shard that most recently sent messages to this one.
     feeder: Option<ShardId>,
-    fed: Fed,
+    fed: InflowStats,
 }
 
 /// Cumulative statistics on the messages received from other shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Fed {
+pub struct InflowStats {
     pub parcels: u64,
     /// How often the sending shard differed from the previous one. While this stays constant, at
     /// most one shard feeds this one.
@@ -71,7 +71,7 @@ impl Drain {
             held_by: None,
             left: vec![0; usize::from(shards)],
             feeder: None,
-            fed: Fed::default(),
+            fed: InflowStats::default(),
         }
     }
 
@@ -179,7 +179,7 @@ impl Lanes {
     }
 
     /// Statistics on the messages that drains have found.
-    pub fn fed(&self) -> Fed {
+    pub fn fed(&self) -> InflowStats {
         self.drain.fed
     }
 
@@ -190,7 +190,7 @@ impl Lanes {
 
     /// Whether [`Lanes::next_arrival`] has another parcel.
     #[inline]
-    pub fn has_noted(&self) -> bool {
+    pub fn has_snapshot_parcels(&self) -> bool {
         !self.drain.due.is_empty() || !self.drain.announcements.is_empty()
     }
 

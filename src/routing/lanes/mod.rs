@@ -11,7 +11,7 @@
 //!   delivers the snapshot. A shard that receives a message therefore knows every subscription that
 //!   was announced before the message was published, even if the message came through a third
 //!   shard.
-//! - While an announcement is blocked on a full lane ([`Lanes::announcements_wait`]), no later
+//! - While an announcement is blocked on a full lane ([`Lanes::announcements_blocked`]), no later
 //!   message is pushed, and the shard sends nothing to any client. Holding back only the
 //!   subscribing session would not be enough: a message that it published in the same turn may be
 //!   in another session's outbox, and would reveal the subscription to that client.
@@ -51,10 +51,10 @@
 //! ([`Lanes::is_held`]), the driver ingests nothing.
 //!
 //! A drain may span several turns. Its snapshot and order stay fixed, and the next drain starts
-//! only once the snapshot is consumed ([`Lanes::has_noted`]), so the argument above holds as if it
-//! had taken one turn. Input that is reaped after the drain began is later than its clock, and
-//! waits for the next drain. That wait is short: the capacity of the lanes bounds the snapshot, and
-//! each drain is followed by a turn that ingests.
+//! only once the snapshot is consumed ([`Lanes::has_snapshot_parcels`]), so the argument above
+//! holds as if it had taken one turn. Input that is reaped after the drain began is later than its
+//! clock, and waits for the next drain. That wait is short: the capacity of the lanes bounds the
+//! snapshot, and each drain is followed by a turn that ingests.
 //!
 //! A drain that a debt held back is not finished either. It rereads the debts and the lanes but
 //! keeps its clock, and input reaped in the meantime waits for the next drain. Only a bounded
@@ -95,9 +95,9 @@ use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::publish_batch::PublishBatch;
 use trunkline_protocols::protocol::tail::Tail;
 
-pub use drain::Fed;
+pub use drain::InflowStats;
 pub use parcel::{
-    Carried, CarriedPublishBatch, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket,
+    Carried, ForwardedPublishBatch, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket,
 };
 pub use sender::{Origin, Sender};
 
@@ -119,7 +119,7 @@ pub struct Lanes {
     /// open parcel until `unannounced` is on every lane.
     uninformed: ShardSet,
     unannounced: Option<Arc<Announced>>,
-    /// The peers that [`Lanes::is_burdening`] must check.
+    /// The peers that [`Lanes::is_overloading_peer`] must check.
     burdened: ShardSet,
     /// The peers that were sent messages since the last [`Lanes::give_back`].
     stocked: ShardSet,
@@ -303,7 +303,7 @@ impl Lanes {
     }
 
     /// Marks the point in the lane to `shard` at which a connection migrated.
-    pub fn tell_move(&mut self, shard: ShardId, moved: Move) {
+    pub fn send_move(&mut self, shard: ShardId, moved: Move) {
         self.open(shard).put_move(moved);
     }
 
@@ -328,7 +328,7 @@ impl Lanes {
     ///
     /// [`PARCEL_STEPS`]: trunkline_base::limits::PARCEL_STEPS
     #[inline]
-    pub fn is_burdening(&self) -> bool {
+    pub fn is_overloading_peer(&self) -> bool {
         self.burdened
             .iter()
             .any(|shard| self.peers[shard].is_busy())
@@ -343,7 +343,7 @@ impl Lanes {
     /// Whether an announcement is blocked on a full lane. The shard must not send to any client
     /// until it is pushed.
     #[inline]
-    pub fn announcements_wait(&self) -> bool {
+    pub fn announcements_blocked(&self) -> bool {
         !self.uninformed.is_empty()
     }
 
@@ -379,7 +379,7 @@ impl Lanes {
 
     /// Whether [`Lanes::give_back`] may find buffers to free.
     #[inline]
-    pub fn has_to_give_back(&self) -> bool {
+    pub fn has_reclaimable_memory(&self) -> bool {
         !self.stocked.is_empty()
     }
 
@@ -397,14 +397,14 @@ impl Lanes {
     #[inline]
     fn open(&mut self, shard: ShardId) -> &mut Parcel {
         if self.to_tell_passing.contains(shard) {
-            self.tell_passing(shard);
+            self.send_passing(shard);
         }
         self.parcel_for(shard)
     }
 
     #[cold]
     #[inline(never)]
-    fn tell_passing(&mut self, shard: ShardId) {
+    fn send_passing(&mut self, shard: ShardId) {
         self.to_tell_passing.remove(shard);
         if self.peers[shard].passing != self.passing {
             self.parcel_for(shard);

@@ -12,7 +12,7 @@ use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::limits::{PARCEL_BYTES, PARCEL_STEPS};
 
 /// A sleeping reader need not be woken for announcements that total fewer bytes than this.
-const UNHURRIED_BYTES: usize = PARCEL_BYTES / 4;
+const LAZY_WAKE_BYTES_MAX: usize = PARCEL_BYTES / 4;
 
 impl Lanes {
     /// Pushes whatever fits onto the lanes. Returns the shards that must be woken.
@@ -33,10 +33,10 @@ impl Lanes {
         let stamp = clock().max(self.last_stamp.after(Duration::from_nanos(1)));
         self.last_stamp = stamp;
         self.unhurried = ShardSet::EMPTY;
-        if !self.announcements_wait() && !self.announcements.is_empty() {
+        if !self.announcements_blocked() && !self.announcements.is_empty() {
             pushed = self.announce_to_all(stamp, pushed);
         }
-        if self.announcements_wait() {
+        if self.announcements_blocked() {
             return pushed;
         }
         self.owe_messages(stamp);
@@ -65,7 +65,7 @@ impl Lanes {
         let mut pushed = self.push_announcements();
         for shard in self.behind.iter() {
             let peer = &mut self.peers[shard];
-            if peer.push_waiting_messages() {
+            if peer.push_backlog_messages() {
                 pushed.insert(shard);
             }
             self.behind.set(shard, !peer.waiting.is_empty());
@@ -162,7 +162,7 @@ impl Outgoing {
 
     /// Whether the lane of announcements is far from full.
     fn can_wait(&self) -> bool {
-        self.announced_bytes < UNHURRIED_BYTES
+        self.announced_bytes < LAZY_WAKE_BYTES_MAX
             && self.unread_announcements() < self.announcements.buffer().capacity() / 2
     }
 
@@ -210,7 +210,7 @@ impl Peer {
         self.steps_before += std::mem::take(&mut self.steps);
     }
 
-    fn push_waiting_messages(&mut self) -> bool {
+    fn push_backlog_messages(&mut self) -> bool {
         let mut pushed = false;
         while let Some(parcel) = self.waiting.pop_front() {
             if let Err(parcel) = self.outgoing.push_messages(parcel) {

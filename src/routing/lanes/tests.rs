@@ -197,13 +197,13 @@ fn no_message_leaves_for_any_shard_while_an_announcement_waits() {
         [middle.shard()],
         "the lane of announcements to the right is full"
     );
-    assert!(left.announcements_wait() && left.is_congested());
+    assert!(left.announcements_blocked() && left.is_congested());
     assert!(drain(middle, 4).is_empty());
     left.push(|| at(5));
     assert!(drain(middle, 6).is_empty());
     drain(right, 7);
     left.push(|| at(8));
-    assert!(!left.announcements_wait());
+    assert!(!left.announcements_blocked());
     assert_eq!(drain(middle, 9), [b"must not overtake"]);
 }
 
@@ -218,7 +218,7 @@ fn announcements_overtake_messages_that_wait() {
     }
     left.announce(&wants_of(&b'a', 1));
     left.push(|| at(4));
-    assert!(left.is_congested() && !left.announcements_wait());
+    assert!(left.is_congested() && !left.announcements_blocked());
     right.begin_drain(|| at(5));
     let (_, first) = right.next_arrival().expect("there are two");
     assert!(matches!(
@@ -374,7 +374,7 @@ fn large_announcements_wake_their_reader_and_fill_their_lane_as_messages_do() {
         });
         left.push(|| at(1));
         assert!(left.unhurried().is_empty());
-        assert_eq!(left.announcements_wait(), pushes > LANE_PARCELS);
+        assert_eq!(left.announcements_blocked(), pushes > LANE_PARCELS);
     }
 }
 
@@ -393,9 +393,9 @@ fn only_buffers_of_messages_come_back_and_they_are_freed_later() {
     }
     drain(right, 5);
     let kept = |left: &Lanes| left.peers[right.shard()].outgoing.emptied.slots();
-    assert_eq!((kept(left), left.has_to_give_back()), (2, true));
+    assert_eq!((kept(left), left.has_reclaimable_memory()), (2, true));
     left.give_back();
-    assert_eq!((kept(left), left.has_to_give_back()), (0, false));
+    assert_eq!((kept(left), left.has_reclaimable_memory()), (0, false));
 }
 
 /// Two threads push as fast as they can while a third one drains. No message is lost, and what the

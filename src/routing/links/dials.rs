@@ -37,7 +37,7 @@ pub(super) const LEARNT_FOR: Duration = Duration::from_secs(600);
 pub(super) const START_WITHIN: Duration = Duration::from_secs(10);
 /// How long to wait for a server that dialled in to open its remaining links, before dialling them
 /// from here.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const INBOUND_LINKS_GRACE: Duration = Duration::from_secs(2);
 
 /// Identifies a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -226,7 +226,7 @@ impl Dials {
                     target.failures = None;
                 }
                 (State::Idle, Some(Presence::Some)) if target.origin == Origin::Accepted => {
-                    target.state = State::Due(now.after(PATIENCE));
+                    target.state = State::Due(now.after(INBOUND_LINKS_GRACE));
                 }
                 (State::Idle, Some(Presence::Some | Presence::None)) => {
                     let pause = between(&mut self.rng, Duration::ZERO, PAUSE_MIN);

@@ -9,8 +9,8 @@
 //!   URLs. While no server is reachable, it shrinks, because such dials cost no hub any work.
 
 use super::dials::between;
-use super::link::{Dismissal, EdgeFacts, FIRST_HUB_NUMBER, Link, LinkFacts};
-use super::link::{LinkNews, LinkOrder, Share, SizeLimit};
+use super::link::{EdgeInfo, FIRST_HUB_NUMBER, Link, LinkCloseReason, LinkInfo};
+use super::link::{LinkCommand, LinkEvent, Share, SizeLimit};
 use super::membership::{Effect, Introduction, URL_BYTES_MAX, URLS_MAX};
 use super::retries::{DialStatus, Phase, Retries};
 use super::{LinkKind, shuffle};
@@ -34,7 +34,7 @@ const REFUSED_WITHIN: Duration = Duration::from_millis(500);
 const CANDIDATES_MAX: usize = 16;
 /// Rejections that a hub will repeat until an operator intervenes, each with the time to wait
 /// before retrying.
-const LASTING_REFUSALS: [(&str, Duration); 3] = [
+const PERSISTENT_REJECTIONS: [(&str, Duration); 3] = [
     ("Loop detected", PAUSE_MAX),
     ("same cluster name", PAUSE_MAX),
     ("minimum version", Duration::from_secs(5)),
@@ -130,7 +130,7 @@ impl Hubs {
             self.remotes.push(remote);
         }
         for link in before.iter().filter_map(|old| old.retries.link()) {
-            let order = LinkOrder::Close(Dismissal::Removed);
+            let order = LinkCommand::Close(LinkCloseReason::Removed);
             self.effects.push(Effect::Order(link, order));
         }
     }
@@ -144,7 +144,7 @@ impl Hubs {
         name.clone_into(&mut self.cluster);
         for remote in &mut self.remotes {
             if let Some(link) = remote.retries.link() {
-                let order = LinkOrder::Close(Dismissal::Renamed);
+                let order = LinkCommand::Close(LinkCloseReason::Renamed);
                 self.effects.push(Effect::Order(link, order));
             }
             if !remote.options.is_disabled {
@@ -160,7 +160,7 @@ impl Hubs {
             if let Some(link) = remote.retries.link()
                 && is_revoked(index, &remote.credentials)
             {
-                let order = LinkOrder::Close(Dismissal::Revoked);
+                let order = LinkCommand::Close(LinkCloseReason::Revoked);
                 self.effects.push(Effect::Order(link, order));
             }
         }
@@ -206,7 +206,7 @@ impl Hubs {
 
     /// Handles a successful handshake, in which the hub sent the `INFO` in `met`. Returns `None` if
     /// the dial is stale.
-    pub fn dialled(&mut self, dial: &HubDial, met: Introduction, now: Now) -> Option<LinkFacts> {
+    pub fn dialled(&mut self, dial: &HubDial, met: Introduction, now: Now) -> Option<LinkInfo> {
         let remote = dialling(&mut self.remotes, dial)?;
         let link = Link::numbered(FIRST_HUB_NUMBER + dial.id);
         remote.retries.mark_up(link, now);
@@ -226,7 +226,7 @@ impl Hubs {
             .ok()
             .filter(|max| *max > 0);
         let of_server = of_server.map(SizeLimit::strict);
-        let edge = EdgeFacts {
+        let edge = EdgeInfo {
             remote_account: info.remote_account.clone(),
             domain: info.domain.clone(),
             has_jetstream: info.jetstream,
@@ -235,11 +235,11 @@ impl Hubs {
             is_websocket: dial.url.is_websocket,
             deny_imports: options.deny_imports.clone(),
             deny_exports: options.deny_exports.clone(),
-            ..EdgeFacts::new(kind, info.cluster.clone())
+            ..EdgeInfo::new(kind, info.cluster.clone())
         };
         let import = info.import.clone();
         let export = info.export.clone();
-        Some(LinkFacts {
+        Some(LinkInfo {
             share: Share::only(options.account.clone()),
             is_dialled: true,
             is_configured: true,
@@ -254,7 +254,9 @@ impl Hubs {
         let Some(remote) = dialling(&mut self.remotes, dial) else {
             return;
         };
-        let lasting = LASTING_REFUSALS.iter().find(|(text, _)| why.contains(text));
+        let lasting = PERSISTENT_REJECTIONS
+            .iter()
+            .find(|(text, _)| why.contains(text));
         let wait = lasting.map_or(Duration::ZERO, |(_, wait)| *wait);
         let (level, why) = remote.retries.mark_failed(why, wait, now);
         remote.note_failure(dial);
@@ -294,16 +296,16 @@ impl Hubs {
     }
 
     /// Handles an event that a shard reported for a link.
-    pub fn hear(&mut self, number: ClientNumber, news: &LinkNews, now: Now) {
+    pub fn hear(&mut self, number: ClientNumber, news: &LinkEvent, now: Now) {
         let mut all = self.remotes.iter_mut();
         let Some(remote) = all.find(|one| one.retries.has_link(number)) else {
             return;
         };
         match news {
-            LinkNews::Info(info) => remote.discover(info, &mut self.rng),
-            LinkNews::Synced | LinkNews::ReplicaLinkWanted(..) => {}
-            LinkNews::Refused { why, wait } => remote.retries.mark_refused(why, *wait, now),
-            LinkNews::Ended { was_silent } => {
+            LinkEvent::Info(info) => remote.discover(info, &mut self.rng),
+            LinkEvent::Synced | LinkEvent::ReplicaLinkWanted(..) => {}
+            LinkEvent::Refused { why, wait } => remote.retries.mark_rejected(why, *wait, now),
+            LinkEvent::Ended { was_silent } => {
                 remote.retries.mark_ended(*was_silent, now);
                 remote.plan(self.pause_min, &mut self.rng, now);
             }
@@ -470,7 +472,7 @@ mod tests {
     use crate::links::tests::met;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const ENDED: LinkNews = LinkNews::Ended { was_silent: false };
+    const ENDED: LinkEvent = LinkEvent::Ended { was_silent: false };
 
     fn block(urls: &[&str], change: impl FnOnce(&mut LeafRemote)) -> Leafnodes {
         let mut remote = LeafRemote {
@@ -628,7 +630,7 @@ mod tests {
         let (number, at) = link(&mut hubs, RouteInfo::default());
         let why = "a loop".to_owned();
         let wait = 40 * SECOND;
-        hubs.hear(number, &LinkNews::Refused { why, wait }, at);
+        hubs.hear(number, &LinkEvent::Refused { why, wait }, at);
         hubs.hear(number, &ENDED, at);
         assert_eq!(hubs.deadline(), Some(at.after(wait)));
         assert_eq!(hubs.status()[0].last_error.as_deref(), Some("a loop"));

@@ -45,7 +45,7 @@ pub enum Source {
 
 impl LinkKind {
     /// Whether subscriptions from `source` are announced on a link of this kind.
-    pub fn is_told_of(self, source: Source) -> bool {
+    pub fn receives_interest_from(self, source: Source) -> bool {
         use Source::{Account, Clients, Route, RoutedSpoke, Spoke};
         match self {
             LinkKind::Route => matches!(source, Clients | Spoke),
@@ -114,7 +114,11 @@ mod tests {
             (Source::Hub, ".x..."),
             (Source::Gateway, ".x..."),
         ] {
-            assert_eq!(row(|kind| kind.is_told_of(source)), told, "{source:?}");
+            assert_eq!(
+                row(|kind| kind.receives_interest_from(source)),
+                told,
+                "{source:?}"
+            );
         }
     }
 

@@ -67,7 +67,7 @@ pub struct Share {
 
 /// The properties of a link, as established by its handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LinkFacts {
+pub struct LinkInfo {
     pub link: Link,
     pub address: SocketAddr,
     pub server_id: String,
@@ -91,14 +91,14 @@ pub struct LinkFacts {
     pub import: Option<Rules>,
     pub export: Option<Rules>,
     /// `None` for a route.
-    pub edge: Option<Box<EdgeFacts>>,
+    pub edge: Option<Box<EdgeInfo>>,
 }
 
-/// The properties of a leaf node or gateway link, in addition to [`LinkFacts`]. Such a link is an
+/// The properties of a leaf node or gateway link, in addition to [`LinkInfo`]. Such a link is an
 /// **edge** of the cluster. A leaf node's [`Share`] is its local account, and a gateway's is all
 /// accounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EdgeFacts {
+pub struct EdgeInfo {
     pub kind: LinkKind,
     /// The name of the remote's cluster, which is also the gateway's name. Empty if it is not
     /// clustered.
@@ -164,7 +164,7 @@ impl SizeLimit {
 
 /// An event that a shard reports for a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LinkNews {
+pub enum LinkEvent {
     /// The remote sent an `INFO`, about itself or another server.
     Info(Box<RouteInfo>),
     /// The remote answered the first ping, so its list of subscriptions has been received.
@@ -181,15 +181,15 @@ pub enum LinkNews {
 
 /// A command to the shard that owns a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LinkOrder {
+pub enum LinkCommand {
     /// Send this line.
     Send(Vec<u8>),
-    Close(Dismissal),
+    Close(LinkCloseReason),
 }
 
 /// Why the membership closes a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dismissal {
+pub enum LinkCloseReason {
     /// A new link took over its slot.
     Replaced,
     /// A reload removed its route, or changed the accounts of its slot.
@@ -204,9 +204,9 @@ pub enum Dismissal {
     Revoked,
 }
 
-impl EdgeFacts {
-    pub fn new(kind: LinkKind, cluster: String) -> EdgeFacts {
-        EdgeFacts {
+impl EdgeInfo {
+    pub fn new(kind: LinkKind, cluster: String) -> EdgeInfo {
+        EdgeInfo {
             kind,
             cluster,
             remote_account: String::new(),
@@ -221,7 +221,7 @@ impl EdgeFacts {
     }
 }
 
-impl LinkFacts {
+impl LinkInfo {
     #[inline]
     pub fn kind(&self) -> LinkKind {
         self.edge.as_ref().map_or(LinkKind::Route, |edge| edge.kind)

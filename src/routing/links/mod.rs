@@ -38,11 +38,11 @@ pub use gateways::{DUPLICATE_NAME, GatewayDial, GatewaySetup, Gateways, Neighbou
 pub use hubs::{HubDial, Hubs};
 pub use kind::{Family, LinkKind, Source};
 pub use link::{
-    Dismissal, EdgeFacts, FIRST_LINK_SHARD, Link, LinkFacts, LinkName, LinkNews, LinkOrder,
+    EdgeInfo, FIRST_LINK_SHARD, Link, LinkCloseReason, LinkCommand, LinkEvent, LinkInfo, LinkName,
     RouteSlot, Share, SizeLimit,
 };
-pub use membership::replicas::{ReplicaDial, ReplicaLinkFacts};
-pub use membership::{Departure, DuplicateName, RouteFault};
+pub use membership::replicas::{ReplicaDial, ReplicaLinkInfo};
+pub use membership::{Departure, DuplicateName, RouteFailure};
 pub use membership::{Effect, Introduction, Membership, MeshStatus, Refusal, Setup};
 pub use placement::Placement;
 pub use retries::DialStatus;

@@ -6,7 +6,7 @@
 //! one link to each server busy, so counting all links alike could put all the busy ones on one
 //! shard.
 
-use super::{FIRST_LINK_SHARD, LinkFacts, LinkKind, RouteSlot};
+use super::{FIRST_LINK_SHARD, LinkInfo, LinkKind, RouteSlot};
 use std::collections::BTreeMap;
 use trunkline_base::ids::{ClientNumber, ShardId};
 
@@ -26,7 +26,7 @@ impl Placement {
     }
 
     /// Chooses the shard of a new link.
-    pub fn place(&mut self, facts: &LinkFacts) -> ShardId {
+    pub fn place(&mut self, facts: &LinkInfo) -> ShardId {
         self.place_as(facts.link.number, facts.kind(), &facts.share.slot)
     }
 

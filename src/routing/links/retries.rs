@@ -101,7 +101,7 @@ impl Retries {
     }
 
     /// Records why there is no link, and prevents dialling for `wait`.
-    pub(super) fn mark_refused(&mut self, why: &str, wait: Duration, now: Now) {
+    pub(super) fn mark_rejected(&mut self, why: &str, wait: Duration, now: Now) {
         let visible = why.chars().filter(|letter| !letter.is_control());
         self.last_error = Some(visible.take(ERROR_CHARS_MAX).collect());
         self.not_before = now.after(wait);
@@ -109,7 +109,7 @@ impl Retries {
 
     /// Counts a failed dial. Returns the level and the reason for the log.
     pub(super) fn mark_failed(&mut self, why: &str, wait: Duration, now: Now) -> (Level, String) {
-        self.mark_refused(why, wait, now);
+        self.mark_rejected(why, wait, now);
         self.attempts = self.attempts.saturating_add(1);
         let why = self.last_error.clone().unwrap_or_default();
         if self

@@ -1,6 +1,6 @@
 //! Tests of membership rules that real processes would hit only by chance, or too slowly.
 
-use super::dials::{LEARNT_FOR, LEARNT_MAX, PATIENCE, START_WITHIN};
+use super::dials::{INBOUND_LINKS_GRACE, LEARNT_FOR, LEARNT_MAX, START_WITHIN};
 use super::membership::slots::ADOPTED_MAX;
 use super::membership::{REMOTES_MAX, REPLACEABLE_AFTER};
 use super::*;
@@ -70,7 +70,7 @@ fn fail_until(server: &mut Membership, end: Duration) -> Vec<Duration> {
 }
 
 fn gossip(server: &mut Membership, link: Link, id: &str) {
-    server.hear(link.number, LinkNews::Info(Box::new(info(id))), Now::ZERO);
+    server.hear(link.number, LinkEvent::Info(Box::new(info(id))), Now::ZERO);
 }
 
 /// The number of errors that have been logged since the last call.
@@ -102,7 +102,7 @@ fn a_refusal_and_a_lost_server_are_errors_at_once() {
     let link = ours.dialled(dial, met(info("b")), Now::ZERO).unwrap().link;
     ours.hear(
         link.number,
-        LinkNews::Ended { was_silent: false },
+        LinkEvent::Ended { was_silent: false },
         Now::ZERO,
     );
     fail_until(&mut ours, Duration::from_secs(1));
@@ -157,9 +157,9 @@ fn a_request_for_the_slot_of_an_old_link_replaces_it() {
     server.accepted(met(info("b")), late).unwrap();
     let effects = server.take_effects();
     assert!(
-        matches!(effects[..], [Effect::Order(link, LinkOrder::Close(Dismissal::Replaced))] if link == old)
+        matches!(effects[..], [Effect::Order(link, LinkCommand::Close(LinkCloseReason::Replaced))] if link == old)
     );
-    server.hear(old.number, LinkNews::Ended { was_silent: false }, late);
+    server.hear(old.number, LinkEvent::Ended { was_silent: false }, late);
     assert_eq!(server.status().links, 1);
 }
 
@@ -172,7 +172,10 @@ fn a_server_that_does_not_complete_its_pool_is_dialled() {
     };
     server.accepted(met(other), Now::ZERO).unwrap();
     assert_eq!(server.status().links_missing, 1);
-    assert_eq!(server.deadline(), Some(Now::ZERO.after(PATIENCE)));
+    assert_eq!(
+        server.deadline(),
+        Some(Now::ZERO.after(INBOUND_LINKS_GRACE))
+    );
 }
 
 #[test]
@@ -193,7 +196,11 @@ fn a_configured_route_is_dialled_for_ever_and_at_least_each_second() {
 fn a_server_that_has_left_is_known_with_its_route_until_it_is_back() {
     let mut server = server("a", &["b"]);
     let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
-    server.hear(link.number, LinkNews::Ended { was_silent: true }, Now::ZERO);
+    server.hear(
+        link.number,
+        LinkEvent::Ended { was_silent: true },
+        Now::ZERO,
+    );
     fail_until(&mut server, Duration::from_secs(1));
     let status = server.status();
     assert_eq!(status.departures[0].reason, "it has stopped answering");
@@ -245,7 +252,7 @@ fn a_server_that_has_dialled_is_dialled_back_only_after_silence() {
     for was_silent in [false, true] {
         let mut server = server("a", &[]);
         let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
-        server.hear(link.number, LinkNews::Ended { was_silent }, Now::ZERO);
+        server.hear(link.number, LinkEvent::Ended { was_silent }, Now::ZERO);
         assert_eq!(server.deadline().is_some(), was_silent);
     }
 }
@@ -327,11 +334,11 @@ fn a_server_is_synced_when_its_routes_have_answered_or_lead_to_itself() {
     );
     server.dial_failed(own, &DialFailure::Itself, Now::ZERO);
     assert!(!server.status().is_synced);
-    server.hear(link.number, LinkNews::Synced, Now::ZERO);
+    server.hear(link.number, LinkEvent::Synced, Now::ZERO);
     assert!(server.status().is_synced);
     server.hear(
         link.number,
-        LinkNews::Ended { was_silent: false },
+        LinkEvent::Ended { was_silent: false },
         Now::ZERO,
     );
     assert!(!server.status().is_synced);
@@ -344,7 +351,7 @@ fn ask_to_pin(server: &mut Membership, link: Link, account: &str) -> Vec<Effect>
         ..RouteInfo::default()
     };
     server.take_effects();
-    server.hear(link.number, LinkNews::Info(Box::new(request)), Now::ZERO);
+    server.hear(link.number, LinkEvent::Info(Box::new(request)), Now::ZERO);
     server.take_effects()
 }
 
@@ -357,8 +364,8 @@ fn other_servers_pin_a_limited_number_of_accounts() {
         let effects = ask_to_pin(&mut server, link, &format!("A{number}"));
         match effects[..] {
             [
-                Effect::Order(_, LinkOrder::Send(_)),
-                Effect::Order(_, LinkOrder::Close(_)),
+                Effect::Order(_, LinkCommand::Send(_)),
+                Effect::Order(_, LinkCommand::Close(_)),
             ] => {
                 assert!(number < ADOPTED_MAX);
             }
@@ -387,7 +394,7 @@ fn with_replicas(shards: [u8; 2]) -> [(Membership, Link); 2] {
 
 fn want(server: &mut Membership, other: &str, shards: [u8; 2]) {
     let name = trunkline_base::fnv::fnv_1a_64(other.as_bytes());
-    let news = LinkNews::ReplicaLinkWanted(name, shards.map(trunkline_base::ids::ShardId));
+    let news = LinkEvent::ReplicaLinkWanted(name, shards.map(trunkline_base::ids::ShardId));
     server.hear(trunkline_base::ids::ClientNumber(0), news, Now::ZERO);
 }
 
@@ -396,11 +403,11 @@ fn the_dialler_of_the_route_dials_a_replica_link_which_ends_with_the_route() {
     let [(mut a, route), (mut b, _)] = with_replicas([2, 4]);
     want(&mut b, "a", [3, 3]);
     assert_eq!(b.next_replica_dial(), None);
-    let [Effect::Order(_, LinkOrder::Send(line))] = &b.take_effects()[..] else {
+    let [Effect::Order(_, LinkCommand::Send(line))] = &b.take_effects()[..] else {
         panic!("it asks the other server");
     };
     let request: Box<RouteInfo> = serde_json::from_slice(&line[5..]).unwrap();
-    a.hear(route.number, LinkNews::Info(request), Now::ZERO);
+    a.hear(route.number, LinkEvent::Info(request), Now::ZERO);
     want(&mut a, "b", [1, 3]);
     let dial = a.next_replica_dial().unwrap();
     assert_eq!((dial.shards, a.next_replica_dial()), ([1, 3], None));
@@ -413,10 +420,12 @@ fn the_dialler_of_the_route_dials_a_replica_link_which_ends_with_the_route() {
     assert_eq!(a.status().links, 1);
     a.hear(
         route.number,
-        LinkNews::Ended { was_silent: false },
+        LinkEvent::Ended { was_silent: false },
         Now::ZERO,
     );
-    assert!(matches!(a.take_effects()[..], [Effect::Order(it, LinkOrder::Close(_))] if it == made));
+    assert!(
+        matches!(a.take_effects()[..], [Effect::Order(it, LinkCommand::Close(_))] if it == made)
+    );
 }
 
 #[test]

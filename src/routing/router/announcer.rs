@@ -10,7 +10,7 @@
 //!   receiving the initial subscription list, a line may be duplicated.
 
 use super::links::Links;
-use super::{LinkTerms, Router};
+use super::{LinkPolicy, Router};
 use crate::interest::{Cursor, Entry, InterestUpdate};
 use crate::router::relay::interest_updates;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use trunkline_base::ids::{AccountId, Slot};
 
 /// Maximum number of withdrawals deferred to the end of a drain. Beyond it, each new one forces out
 /// another.
-const FADING_MAX: usize = 4096;
+const DEFERRED_WITHDRAWALS_MAX: usize = 4096;
 /// A placeholder for a weight last sent to the links, which differs from every real weight.
 const UNKNOWN: u32 = u32::MAX;
 
@@ -77,14 +77,14 @@ impl Announcer {
             has_listed: _,
         } = self;
         assert!(noted.is_empty(), "own changes are told at once");
-        assert!(fading.len() <= FADING_MAX);
+        assert!(fading.len() <= DEFERRED_WITHDRAWALS_MAX);
         assert!(listing.iter().all(|slot| links.get(*slot).is_some()));
     }
 }
 
 impl Links {
-    /// Whether `take_back_faded` has something to do.
-    pub fn has_fading(&self) -> bool {
+    /// Whether `send_deferred_withdrawal` has something to do.
+    pub fn has_deferred_withdrawals(&self) -> bool {
         !self.announcer.fading.is_empty()
     }
 
@@ -118,7 +118,7 @@ impl Links {
     }
 
     /// Cancels the delayed end of an interest, and returns the weight that the links last got.
-    fn take_fading(&mut self, change: &Change) -> Option<u32> {
+    fn take_deferred_withdrawal(&mut self, change: &Change) -> Option<u32> {
         if self.announcer.fading.is_empty() {
             self.announcer.has_listed = !self.announcer.listing.is_empty();
         }
@@ -138,11 +138,11 @@ impl Links {
 
 /// Sends a link the next pattern of this server's subscription list, unless `is_skipped`. Withdraws
 /// the pattern if only the previous permissions, `before`, imported it. Returns `false` at the end.
-pub fn tell_link_next(
+pub fn send_next_interest(
     router: &mut Router,
     slot: Slot,
     cursor: &mut Cursor,
-    before: Option<&LinkTerms>,
+    before: Option<&LinkPolicy>,
     mut is_skipped: impl FnMut(Entry<'_>) -> bool,
 ) -> bool {
     let Router {
@@ -176,36 +176,36 @@ pub fn tell_link_next(
 }
 
 /// Sends one deferred withdrawal of interest that was removed on another shard.
-pub fn take_back_faded(router: &mut Router) {
+pub fn send_deferred_withdrawal(router: &mut Router) {
     if let Some((change, _)) = router.links.announcer.fading.pop_first() {
         router.links.moving.note_of_clients(change.entry());
         let weight = weight_on_links(router, change.entry());
-        tell_links(router, change.entry(), weight);
+        send_interest_to_links(router, change.entry(), weight);
     }
 }
 
 /// Sends the links the changes queued by [`Links::note`].
 #[inline]
-pub(super) fn tell_links_noted(router: &mut Router) {
+pub(super) fn flush_interest_to_links(router: &mut Router) {
     while let Some((change, has_ended)) = router.links.announcer.noted.pop() {
-        tell_links_own(router, &change, has_ended);
+        propagate_local_change(router, &change, has_ended);
     }
 }
 
 #[inline(never)]
-fn tell_links_own(router: &mut Router, change: &Change, has_ended: bool) {
+fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool) {
     let entry = change.entry();
     router.links.moving.note_of_clients(entry);
     let holders = router.interest.ledger_weight(entry);
     router.interest.budget.charge(price::SUBSCRIPTION);
     let weight = on_link(entry, holders);
-    let is_news = match router.links.take_fading(change) {
+    let is_news = match router.links.take_deferred_withdrawal(change) {
         Some(told) => told != weight,
         // For plain subscriptions, only the first and the last change the links' state.
         None => !entry.queue.is_empty() || holders == u32::from(!has_ended),
     };
     if is_news {
-        tell_links(router, entry, weight);
+        send_interest_to_links(router, entry, weight);
     }
 }
 
@@ -224,19 +224,22 @@ pub(super) fn weight_before(router: &mut Router, wants: &InterestUpdate<'_>) -> 
 
 /// Propagates another shard's announcement to the links. `before` is from [`weight_before`].
 #[inline(never)]
-pub(super) fn tell_links_of_peer(router: &mut Router, wants: &InterestUpdate<'_>, before: u32) {
+pub(super) fn propagate_peer_change(router: &mut Router, wants: &InterestUpdate<'_>, before: u32) {
     let change = Change::of(wants);
     router.links.moving.note_of_clients(change.entry());
     let weight = weight_on_links(router, change.entry());
-    let told = router.links.take_fading(&change).unwrap_or(before);
+    let told = router
+        .links
+        .take_deferred_withdrawal(&change)
+        .unwrap_or(before);
     if told == weight {
         return;
     }
     if wants.weight > 0 {
-        return tell_links(router, change.entry(), weight);
+        return send_interest_to_links(router, change.entry(), weight);
     }
-    if router.links.announcer.fading.len() >= FADING_MAX {
-        take_back_faded(router);
+    if router.links.announcer.fading.len() >= DEFERRED_WITHDRAWALS_MAX {
+        send_deferred_withdrawal(router);
     }
     router.links.announcer.fading.insert(change, told);
 }
@@ -248,7 +251,7 @@ pub(super) fn weight_on_links(router: &mut Router, entry: Entry<'_>) -> u32 {
 }
 
 /// Writes one interest line to each link that carries the account.
-pub(super) fn tell_links(router: &mut Router, entry: Entry<'_>, weight: u32) {
+pub(super) fn send_interest_to_links(router: &mut Router, entry: Entry<'_>, weight: u32) {
     let Router {
         interest,
         links,

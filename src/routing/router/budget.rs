@@ -60,7 +60,7 @@ impl<W: Watch> Delivering<'_, W> {
             && let Some(group) = fanout.only_group()
             && !copy.may_be_refused(group)
         {
-            let each = fanout.price(copy.uniform.first.tail.len()) + self.price_of_refusals(fanout);
+            let each = fanout.price(copy.uniform.first.tail.len()) + self.member_retry_cost(fanout);
             if copy.uniform.count == 1 {
                 budget.charge(each);
                 let reached = self.deliver_drawn(copy, fanout, group, group.weight);
@@ -71,7 +71,7 @@ impl<W: Watch> Delivering<'_, W> {
                 uniform: part,
                 ..*copy
             };
-            let reached = self.share_out(&copy, fanout, group, group.weight);
+            let reached = self.distribute_to_members(&copy, fanout, group, group.weight);
             return (reached, part.count);
         }
         let deliver = Delivering::deliver_everywhere;
@@ -81,8 +81,8 @@ impl<W: Watch> Delivering<'_, W> {
     /// The worst-case cost of finding a queue member that accepts a message. Every member may
     /// decline it, because it is the publisher's own or is denied the subject.
     #[inline]
-    pub(super) fn price_of_refusals(&self, fanout: &Fanout) -> usize {
-        let may_refuse = || self.no_echo.is_some() || self.subscribers.hides_some();
+    pub(super) fn member_retry_cost(&self, fanout: &Fanout) -> usize {
+        let may_refuse = || self.no_echo.is_some() || self.subscribers.has_denied_subjects();
         if fanout.unlisted > 0 && may_refuse() {
             fanout.unlisted as usize * price::DELIVERY
         } else {
@@ -99,7 +99,7 @@ impl<W: Watch> Delivering<'_, W> {
         budget: &mut Budget,
     ) -> (usize, usize) {
         let deliver = Delivering::deliver_here;
-        self.route_by(copy, answer, budget, Fanout::price_here, deliver)
+        self.route_by(copy, answer, budget, Fanout::local_cost, deliver)
     }
 
     #[inline(always)]
@@ -115,15 +115,15 @@ impl<W: Watch> Delivering<'_, W> {
         let tail_len = uniform.first.tail.len();
         if uniform.count == 1 {
             if let Recipients::Many(fanout) = answer.recipients() {
-                budget.charge(price_of_many(fanout, tail_len) + self.price_of_refusals(fanout));
+                budget.charge(price_of_many(fanout, tail_len) + self.member_retry_cost(fanout));
             }
             return (usize::from(deliver(self, copy, answer)), 1);
         }
         let each = match answer.recipients() {
             Recipients::Many(fanout) => {
-                price_of_many(fanout, tail_len) + self.price_of_refusals(fanout)
+                price_of_many(fanout, tail_len) + self.member_retry_cost(fanout)
             }
-            Recipients::One { .. } => answer.price_of_one(),
+            Recipients::One { .. } => answer.single_delivery_cost(),
             Recipients::None | Recipients::Shards(_) => 0,
         };
         let count = budget.affords(uniform.count, each);
@@ -143,7 +143,7 @@ impl<W: Watch> Delivering<'_, W> {
         let mut done = 0;
         for one in uniform.singly() {
             if let Recipients::Many(fanout) = answer.recipients() {
-                budget.charge(price_of_many(fanout, tail_len) + self.price_of_refusals(fanout));
+                budget.charge(price_of_many(fanout, tail_len) + self.member_retry_cost(fanout));
             }
             let copy = Copy {
                 uniform: &one,

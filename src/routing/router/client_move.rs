@@ -1,7 +1,7 @@
 //! Subscriptions and messages of connections that migrate to another shard. *Per migration, not per
 //! message.*
 
-use super::outbox::Passage;
+use super::outbox::GateVerdict;
 use super::{MovedOutbox, NewSubscription, Outboxes, Router, SubscriptionId};
 use crate::interest::{Answer, Recipients};
 use trunkline_base::ids::Slot;
@@ -30,10 +30,10 @@ impl Router {
 #[cold]
 pub(super) fn is_for_moving(answer: &Answer, outboxes: &Outboxes) -> bool {
     let is_elsewhere = |slot| match outboxes.passage(slot) {
-        Passage::OldShard => true,
+        GateVerdict::OldShard => true,
         // If the connection has closed there, that shard may not have received a copy to count.
-        Passage::NewShard(shard) => answer.shards().contains(shard),
-        Passage::Here | Passage::None => false,
+        GateVerdict::NewShard(shard) => answer.shards().contains(shard),
+        GateVerdict::Here | GateVerdict::None => false,
     };
     match answer.recipients() {
         Recipients::None | Recipients::Shards(_) => false,

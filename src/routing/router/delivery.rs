@@ -7,7 +7,7 @@
 
 use super::delivery_hooks::{Miss, Watch};
 use super::observed_deliveries::{Asked, Observed};
-use super::outbox::{Delivered, Incoming, Passage, StreamTicket, sink_key};
+use super::outbox::{Delivered, GateVerdict, Incoming, StreamTicket, sink_key};
 use super::queue_batch::Shares;
 use super::relay::{NotedTail, imports_copy};
 use super::remote_queue_choice::{LinkScope, RemoteMember};
@@ -295,11 +295,11 @@ impl<W: Watch> Delivering<'_, W> {
             }
             return self.deliver_with(copy, slot, id, head);
         };
-        if self.subscribers.hides_some() && self.subscribers.is_shown_hidden(id, shown) {
+        if self.subscribers.has_denied_subjects() && self.subscribers.is_shown_hidden(id, shown) {
             self.scratch.has_withheld = true;
             return false;
         }
-        if (self.subscribers).is_beyond_grants(id, shown, copy.uniform.first.reply()) {
+        if (self.subscribers).is_outside_grants(id, shown, copy.uniform.first.reply()) {
             self.scratch.has_withheld = true;
             return false;
         }
@@ -385,7 +385,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
         self.watch.saw(slot, id, None);
         if let Some(observed) = &mut self.observed {
-            observed.note_delivery(slot, self.outboxes.dialect(slot), head, message);
+            observed.record_delivery(slot, self.outboxes.dialect(slot), head, message);
             observed.note_reply(slot, message.reply());
         }
         if self.delivery_counts.count(id) {
@@ -494,14 +494,14 @@ impl<W: Watch> Delivering<'_, W> {
             return self.deliver_to_sink(copy, slot, id, head);
         }
         match self.outboxes.passage(slot) {
-            Passage::Here => {
+            GateVerdict::Here => {
                 self.outboxes.open_gate(slot);
                 let is_taken = self.deliver_one(copy, slot, id, head);
                 self.outboxes.shut_gate(slot);
                 is_taken
             }
-            Passage::OldShard | Passage::NewShard(_) => false,
-            Passage::None => {
+            GateVerdict::OldShard | GateVerdict::NewShard(_) => false,
+            GateVerdict::None => {
                 self.counters.refused_closing += 1;
                 self.watch.saw(slot, id, Some(Miss::Closed));
                 false
@@ -674,7 +674,7 @@ impl<W: Watch> Delivering<'_, W> {
             let mut steps = count * price::PICK;
             if plain && fanout.is_expensive_elsewhere() {
                 let uniform = copy.uniform;
-                steps += fanout.price_elsewhere(uniform.first.tail.len()) * uniform.count;
+                steps += fanout.remote_shard_cost(uniform.first.tail.len()) * uniform.count;
             }
             // The work of a single pick is bounded by the bytes of the parcel.
             if steps > price::PICK {

@@ -77,14 +77,14 @@ impl Router {
             return OtherResponders::Subscribers;
         }
         let hops = fanout.hops.clone().unwrap_or_default();
-        match self.heard_imports(account, &hops) {
+        match self.count_imports_with_interest(account, &hops) {
             0 => OtherResponders::None,
             _ => OtherResponders::Imports,
         }
     }
 
     /// The number of `hops` that are service imports with a recipient.
-    pub fn heard_imports(&mut self, account: AccountId, hops: &[Hop]) -> usize {
+    pub fn count_imports_with_interest(&mut self, account: AccountId, hops: &[Hop]) -> usize {
         let accounts = Arc::clone(self.interest.accounts());
         let is_heard = |hop: &&Hop| match hop {
             Hop::Request { import, subject } => {

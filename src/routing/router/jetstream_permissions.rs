@@ -40,7 +40,7 @@ impl Router {
                 reached |= delivering.deliver_one(copy, subscribers.slot_of(id), id, &head);
             }
         }
-        self.interest.pay_for_hiding();
+        self.interest.charge_deny_checks();
         // A client that is denied a message still counts as a recipient, so that its consumer
         // continues with the next one.
         std::mem::take(&mut self.scratch.has_withheld) || reached

@@ -106,7 +106,7 @@ impl Router {
                 self.report_orphans(&copy, count, &watch);
             }
             if !gone.is_empty() {
-                self.hand_to_other_servers(copy, &gone, &watch);
+                self.redirect_to_other_servers(copy, &gone, &watch);
             }
             watch.conclude(&self.interest, subject);
             return Some(Received { count, is_response });
@@ -130,7 +130,7 @@ impl Router {
             let mut part = carried.uniform;
             if !carried.plain {
                 let refusals = match answer.recipients() {
-                    Recipients::Many(fanout) => delivering.price_of_refusals(fanout),
+                    Recipients::Many(fanout) => delivering.member_retry_cost(fanout),
                     _ => 0,
                 };
                 part = paid_part(&carried.uniform, price::PICK + refusals, budget);
@@ -164,7 +164,7 @@ impl Router {
     #[cold]
     fn miss_groups(&mut self, copy: Copy<'_>, names: &[&[u8]], watch: &impl Watch) {
         if copy.is_routed() {
-            self.hand_to_other_servers(copy, names, watch);
+            self.redirect_to_other_servers(copy, names, watch);
         } else {
             self.drop_for_groups(&copy, names, watch);
         }
@@ -201,8 +201,8 @@ impl<W: Watch> Delivering<'_, W> {
             return false;
         };
         let is_served = match group.here {
-            0 => self.hand_on(copy, fanout, group, 0),
-            here => self.share_out(copy, fanout, group, here) > 0,
+            0 => self.redirect_to_shard(copy, fanout, group, 0),
+            here => self.distribute_to_members(copy, fanout, group, here) > 0,
         };
         is_served || !copy.is_routed()
     }

@@ -139,7 +139,7 @@ impl Router {
         if !gone.is_empty() {
             gone.sort_unstable();
             gone.dedup();
-            self.hand_to_other_servers(copy, &gone, &watch);
+            self.redirect_to_other_servers(copy, &gone, &watch);
         } else if !routed.is_response {
             self.counters.dropped_interest_gone += (routed.count - reached) as u64;
             if reached == 0 && plain {
@@ -153,7 +153,7 @@ impl Router {
     /// of these groups accepted it: each has left, reached its delivery limit, is closing, or is
     /// denied the subject.
     #[cold]
-    pub(super) fn hand_to_other_servers(
+    pub(super) fn redirect_to_other_servers(
         &mut self,
         copy: Copy<'_>,
         names: &[&[u8]],
@@ -185,7 +185,7 @@ impl Router {
         let Some(known) = self.interest.answer(scope, subject, &mut Memo::default()) else {
             return;
         };
-        let may_hide_shown = watch.shown().is_some() && known.subscribers.hides_some();
+        let may_hide_shown = watch.shown().is_some() && known.subscribers.has_denied_subjects();
         let hops_min = match known.answer.recipients() {
             _ if may_hide_shown => FOR_TRUNKLINES_ONLY,
             Recipients::Many(fanout) if fanout.hides_from_members => FOR_TRUNKLINES_ONLY,
@@ -256,7 +256,7 @@ impl<W: Watch> Delivering<'_, W> {
             let is_taken = carried.plain && delivering.deliver_here(copy, answer);
             delivering.deliver_picks(copy, answer, carried.picks(), carried.plain) || is_taken
         };
-        self.route_by(copy, answer, budget, Fanout::price_here, deliver)
+        self.route_by(copy, answer, budget, Fanout::local_cost, deliver)
     }
 
     /// The groups that were picked for a message from a route, but in which no local member
@@ -303,7 +303,7 @@ impl<W: Watch> Delivering<'_, W> {
             let number = self.rng.below(group.served_here().max(1));
             let is_served = self.pick_here(copy, fanout, index, number)
                 || self.pick_far_here(copy, fanout, index)
-                || self.hand_on(copy, fanout, group, 0);
+                || self.redirect_to_shard(copy, fanout, group, 0);
             if !is_served && copy.is_routed() {
                 self.scratch.unserved.push(index);
             }
@@ -505,7 +505,7 @@ impl<W: Watch> Delivering<'_, W> {
                 payload_max: limit.payload_max,
             }));
             let is_awaited =
-                message.reply().is_empty() && delivery::is_direct_answer(message.headers());
+                message.reply().is_empty() && delivery::is_direct_get_response(message.headers());
             if !is_awaited || !has_headers || limit.payload_max < TOO_LARGE_FOR_LINK.len() {
                 return true;
             }

@@ -7,8 +7,8 @@
 //! Invariant: a link is in a shard's directory from before its first message until after its last,
 //! because directory updates and messages travel on the same lane.
 
-use super::{LinkMail, Links, OpenLink, Router, link_mail, relay};
-use crate::interest::{LinkLayer, LinkPlace};
+use super::{LinkControl, Links, OpenLink, Router, link_mail, relay};
+use crate::interest::{LinkLayer, LinkLocation};
 use crate::links::{LinkKind, LinkName};
 use crate::router::relay::reply_routes;
 use std::cell::Cell;
@@ -21,20 +21,20 @@ use trunkline_base::slab::Slab;
 
 #[derive(Debug, Default)]
 pub(super) struct Directory {
-    all: Slab<(LinkPlace, Arc<OpenLink>)>,
-    by_place: KeyMap<LinkPlace, u32>,
+    all: Slab<(LinkLocation, Arc<OpenLink>)>,
+    by_place: KeyMap<LinkLocation, u32>,
     /// The most recently found entry. A message's sender is looked up once per recipient link.
     last: Cell<u32>,
-    named: BTreeMap<LinkName, LinkPlace>,
+    named: BTreeMap<LinkName, LinkLocation>,
     /// Routes and gateways.
-    peers: BTreeSet<LinkPlace>,
+    peers: BTreeSet<LinkLocation>,
     /// Leaf nodes, by account and origin.
-    leafs: BTreeSet<(AccountId, Arc<[u8]>, LinkPlace)>,
+    leafs: BTreeSet<(AccountId, Arc<[u8]>, LinkLocation)>,
     /// The number of links per shard and pattern layer.
     counts: KeyMap<(ShardId, LinkLayer), usize>,
 }
 
-const FIRST_PLACE: LinkPlace = LinkPlace {
+const FIRST_PLACE: LinkLocation = LinkLocation {
     shard: ShardId(0),
     slot: Slot(0),
 };
@@ -71,7 +71,7 @@ impl OpenLink {
 
 impl Directory {
     #[inline]
-    pub(super) fn get(&self, place: LinkPlace) -> Option<&OpenLink> {
+    pub(super) fn get(&self, place: LinkLocation) -> Option<&OpenLink> {
         match self.all.get(self.last.get()) {
             Some((last, link)) if *last == place => Some(link),
             _ => {
@@ -82,14 +82,14 @@ impl Directory {
         }
     }
 
-    pub(super) fn place_of(&self, name: LinkName) -> Option<LinkPlace> {
+    pub(super) fn place_of(&self, name: LinkName) -> Option<LinkLocation> {
         self.named.get(&name).copied()
     }
 
     /// Adds a link, or replaces its entry.
     pub(super) fn set(&mut self, shard: ShardId, link: Arc<OpenLink>) {
         let slot = link.id.slot;
-        let place = LinkPlace { shard, slot };
+        let place = LinkLocation { shard, slot };
         self.remove(place);
         self.named.insert(link.name(), place);
         match link.leaf_of() {
@@ -104,7 +104,7 @@ impl Directory {
     }
 
     /// Removes and returns a link.
-    pub(super) fn remove(&mut self, place: LinkPlace) -> Option<Arc<OpenLink>> {
+    pub(super) fn remove(&mut self, place: LinkLocation) -> Option<Arc<OpenLink>> {
         let (_, link) = self.all.remove(self.by_place.remove(place)?)?;
         if self.place_of(link.name()) == Some(place) {
             self.named.remove(&link.name());
@@ -166,7 +166,8 @@ impl Links {
 
     /// The other shards that have a route or a gateway of this kind.
     pub fn other_shards_with(&self, kind: LinkKind) -> ShardSet {
-        let has_kind = |at: &&LinkPlace| self.directory.get(**at).is_some_and(|it| it.kind == kind);
+        let has_kind =
+            |at: &&LinkLocation| self.directory.get(**at).is_some_and(|it| it.kind == kind);
         let places = self.directory.peers.iter().filter(has_kind);
         places.fold(ShardSet::EMPTY, |all, at| {
             all.union(ShardSet::only(at.shard))
@@ -194,7 +195,7 @@ pub fn open_link(router: &mut Router, link: OpenLink) {
 /// Sends a link's current policy and round-trip time to the other shards.
 pub fn share_link(router: &mut Router, slot: Slot) {
     if let Some(link) = router.links.get(slot).map(OpenLink::for_directory) {
-        link_mail::mail_all(router, || LinkMail::Open(Arc::clone(&link)));
+        link_mail::mail_all(router, || LinkControl::Open(Arc::clone(&link)));
     }
 }
 
@@ -202,20 +203,20 @@ pub fn share_link(router: &mut Router, slot: Slot) {
 pub fn close_link(router: &mut Router, slot: Slot) {
     router.links.awaited.end_link(slot, router.now);
     if let Some(name) = relay::remove_link(router, slot) {
-        link_mail::mail_all(router, || LinkMail::Closed(slot));
+        link_mail::mail_all(router, || LinkControl::Closed(slot));
         reply_routes::renew_reply_routes_on(router, name);
     }
 }
 
-/// Handles [`LinkMail::Open`].
-pub fn note_open_link(router: &mut Router, shard: ShardId, link: Arc<OpenLink>) {
+/// Handles [`LinkControl::Open`].
+pub fn handle_link_opened(router: &mut Router, shard: ShardId, link: Arc<OpenLink>) {
     router.interest.budget.charge(price::SUBSCRIPTION);
     router.links.directory.set(shard, Arc::clone(&link));
     follow_directory(router, shard, &link);
 }
 
-/// Handles [`LinkMail::Closed`].
-pub fn note_closed_link(router: &mut Router, place: LinkPlace) {
+/// Handles [`LinkControl::Closed`].
+pub fn handle_link_closed(router: &mut Router, place: LinkLocation) {
     router.interest.budget.charge(price::SUBSCRIPTION);
     if let Some(link) = router.links.directory.remove(place) {
         follow_directory(router, place.shard, &link);

@@ -2,13 +2,13 @@
 //! path.*
 
 use super::{LinkMove, MarkedReply, OpenLink, Router};
-use crate::links::LinkOrder;
+use crate::links::LinkCommand;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};
 
 #[derive(Debug)]
-pub enum LinkMail {
+pub enum LinkControl {
     /// The sender has this link, with this policy.
     Open(Arc<OpenLink>),
     /// The sender's link in this slot has closed.
@@ -21,24 +21,24 @@ pub enum LinkMail {
     Prepare,
     /// The sender is preparing for links, and requests all subscriptions with their full patterns.
     Introduce,
-    /// The sender has announced everything that it had when it received [`LinkMail::Introduce`].
+    /// The sender has announced everything that it had when it received [`LinkControl::Introduce`].
     Introduced,
     /// The sender now accepts links.
     Prepared,
     /// A command for a link that has migrated away from the sender.
-    Order(ClientNumber, LinkOrder),
+    Order(ClientNumber, LinkCommand),
     /// A reply from another cluster, for one of the receiver's routes.
     Reply(MarkedReply),
 }
 
-pub fn mail(router: &mut Router, to: ShardId, mail: LinkMail) {
+pub fn mail(router: &mut Router, to: ShardId, mail: LinkControl) {
     router.interest.budget.charge(price::OPERATION);
     router
         .lanes
         .send_host_message(to, AccountId::GLOBAL, Box::new(mail));
 }
 
-pub(super) fn mail_all(router: &mut Router, make: impl Fn() -> LinkMail) {
+pub(super) fn mail_all(router: &mut Router, make: impl Fn() -> LinkControl) {
     for peer in router.lanes.peers() {
         mail(router, peer, make());
     }

@@ -15,12 +15,13 @@
 //! Invariant: a link's interest does not change until all shards have processed its [`Move`].
 
 use super::delivery::Delivering;
-use super::lost_requests::OfLink;
-use super::outbox::Passage;
+use super::lost_requests::LinkRequests;
+use super::outbox::GateVerdict;
 use super::relay::{Name, name_of};
-use super::{LinkMail, Links, OpenLink, Router, Watch, link_directory, link_mail, relay};
+use super::{LinkControl, Links, OpenLink, Router, Watch, link_directory, link_mail, relay};
 use crate::interest::{
-    Answer, Entry, Interest, InterestUpdate, LinkInterest, LinkLayer, LinkPlace, OwnedSubscription,
+    Answer, Entry, Interest, InterestUpdate, LinkInterest, LinkLayer, LinkLocation,
+    OwnedSubscription,
 };
 use crate::lanes::Move;
 use crate::links::{LinkKind, Source};
@@ -32,7 +33,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 
 /// How long after a migration other shards may still also send a link's messages to its old shard.
-const HEARD_AFTER: Duration = Duration::from_secs(1);
+const MOVE_OVERLAP: Duration = Duration::from_secs(1);
 /// A link does not migrate while its pending bytes exceed its `max_pending` divided by this.
 const PENDING_PART: usize = 4;
 
@@ -57,10 +58,10 @@ struct Moving {
 /// The names for which a link may have a wrong weight, each with whether it may need to be
 /// withdrawn.
 #[derive(Debug, Default)]
-pub struct Touched(BTreeMap<TouchedName, bool>);
+pub struct Touched(BTreeMap<ChangedInterestKey, bool>);
 
 /// An account and a name. On a route, leaf node subscriptions also have an origin.
-type TouchedName = (AccountId, Name, Option<Arc<[u8]>>);
+type ChangedInterestKey = (AccountId, Name, Option<Arc<[u8]>>);
 
 /// The router's state for a link, in transit to another shard.
 #[derive(Debug)]
@@ -68,7 +69,7 @@ pub struct MovedLink {
     link: OpenLink,
     layer: LinkLayer,
     wishes: Vec<OwnedSubscription>,
-    awaited: Option<OfLink>,
+    awaited: Option<LinkRequests>,
     /// The leaf node's implicit interest: patterns that its account accepts from it without a
     /// subscription.
     implicit: BTreeSet<Name>,
@@ -76,7 +77,7 @@ pub struct MovedLink {
 
 /// The old shard's final state for a link, sent once all other shards have processed the migration.
 #[derive(Debug, Default)]
-pub struct LinkRest {
+pub struct LinkMoveRemainder {
     touched: Touched,
     dropped: u64,
 }
@@ -94,14 +95,15 @@ impl Touched {
         self.0.is_empty()
     }
 
-    fn add(&mut self, name: TouchedName, may_be_stale: bool) {
+    fn add(&mut self, name: ChangedInterestKey, may_be_stale: bool) {
         *self.0.entry(name).or_default() |= may_be_stale;
     }
 }
 
 impl Moving {
-    fn hears_of_clients(&self, account: AccountId) -> bool {
-        self.kind.is_told_of(Source::Clients) && self.account.is_none_or(|own| own == account)
+    fn receives_client_interest(&self, account: AccountId) -> bool {
+        self.kind.receives_interest_from(Source::Clients)
+            && self.account.is_none_or(|own| own == account)
     }
 }
 
@@ -121,7 +123,7 @@ impl MovingLinks {
     #[inline]
     pub(super) fn note_of_clients(&mut self, entry: Entry<'_>) {
         for one in &mut self.all {
-            if one.hears_of_clients(entry.account) {
+            if one.receives_client_interest(entry.account) {
                 one.touched.add(of_clients(entry), !one.has_left);
             }
         }
@@ -133,7 +135,7 @@ impl MovingLinks {
     }
 
     /// Records that the interest tables changed the weight of `name` for a link.
-    pub(super) fn note(&mut self, slot: Slot, name: TouchedName) {
+    pub(super) fn note(&mut self, slot: Slot, name: ChangedInterestKey) {
         if let Some(one) = self.all.iter_mut().find(|one| one.slot == slot) {
             one.touched.add(name, !one.has_left);
         }
@@ -187,14 +189,14 @@ impl Links {
     /// have sent.
     fn touch_fading(&self, link: &mut Moving) {
         for entry in self.fading() {
-            if link.hears_of_clients(entry.account) {
+            if link.receives_client_interest(entry.account) {
                 link.touched.add(of_clients(entry), true);
             }
         }
     }
 }
 
-fn of_clients(entry: Entry<'_>) -> TouchedName {
+fn of_clients(entry: Entry<'_>) -> ChangedInterestKey {
     (entry.account, name_of(entry.pattern, entry.queue), None)
 }
 
@@ -205,7 +207,7 @@ impl<W: Watch> Delivering<'_, W> {
         self.links.moving.has(slot)
             && matches!(
                 self.outboxes.passage(slot),
-                Passage::OldShard | Passage::NewShard(_)
+                GateVerdict::OldShard | GateVerdict::NewShard(_)
             )
     }
 
@@ -247,7 +249,11 @@ pub fn depart_link(router: &mut Router, slot: Slot, wanted: &LinkInterest) -> Mo
 
 /// Completes a migration on the old shard, once all messages that it must deliver to the link have
 /// arrived.
-pub fn finish_link_move(router: &mut Router, moved: Move, mut wanted: LinkInterest) -> LinkRest {
+pub fn finish_link_move(
+    router: &mut Router,
+    moved: Move,
+    mut wanted: LinkInterest,
+) -> LinkMoveRemainder {
     let slot = moved.old_id.slot;
     let links = &mut router.links;
     let mut own = links.moving.take(slot).expect("it has departed");
@@ -260,7 +266,7 @@ pub fn finish_link_move(router: &mut Router, moved: Move, mut wanted: LinkIntere
         ShardSet::EMPTY
     };
     *shards = lately.union(ShardSet::only(moved.to));
-    *until = router.now.after(HEARD_AFTER);
+    *until = router.now.after(MOVE_OVERLAP);
     let dropped = links.get(slot).map_or(0, |link| link.dropped);
     if let Some(name) = relay::remove_link(router, slot) {
         reply_routes::renew_reply_routes_on(router, name);
@@ -268,10 +274,10 @@ pub fn finish_link_move(router: &mut Router, moved: Move, mut wanted: LinkIntere
     let interest = &mut router.interest;
     let lanes = &mut router.lanes;
     while wanted.end_one(interest, &mut plain_only(|wants| lanes.announce(wants))) {}
-    LinkRest { touched, dropped }
+    LinkMoveRemainder { touched, dropped }
 }
 
-/// Handles [`LinkMail::Moved`].
+/// Handles [`LinkControl::Moved`].
 pub fn note_link_move(router: &mut Router, news: &LinkMove) {
     let (old, new) = places_of(news.moved);
     let is_old_shard = old.shard == router.lanes.shard();
@@ -288,10 +294,10 @@ pub fn note_link_move(router: &mut Router, news: &LinkMove) {
         }
     }
     if is_old_shard {
-        link_mail::mail(router, new.shard, LinkMail::Closed(old.slot));
+        link_mail::mail(router, new.shard, LinkControl::Closed(old.slot));
     }
     router.links.directory.remove(old);
-    link_directory::note_open_link(router, new.shard, Arc::clone(&news.link));
+    link_directory::handle_link_opened(router, new.shard, Arc::clone(&news.link));
 }
 
 /// The new shard's side of a migration.
@@ -310,7 +316,7 @@ impl Router {
             awaited,
             implicit,
         } = arrival;
-        let (old, LinkPlace { slot, .. }) = places_of(moved);
+        let (old, LinkLocation { slot, .. }) = places_of(moved);
         link.id = moved.new_id;
         link.dropped = 0;
         let shared = link.for_directory();
@@ -341,14 +347,15 @@ impl Router {
             link: shared,
             groups: wishes,
         });
-        link_mail::mail_all(self, || LinkMail::Moved(Arc::clone(&news)));
+        link_mail::mail_all(self, || LinkControl::Moved(Arc::clone(&news)));
         wanted
     }
 }
 
 impl Links {
-    /// Completes a migration on the new shard. Returns the names to pass to `tell_again`.
-    pub fn settle_link(&mut self, slot: Slot, mut rest: LinkRest) -> Touched {
+    /// Completes a migration on the new shard. Returns the names to pass to
+    /// `resend_changed_interest`.
+    pub fn settle_link(&mut self, slot: Slot, mut rest: LinkMoveRemainder) -> Touched {
         if let Some(link) = self.get_mut(slot) {
             link.dropped += rest.dropped;
         }
@@ -360,9 +367,9 @@ impl Links {
 }
 
 /// Sends a link the current weight of the next name in `touched`.
-pub fn tell_again(router: &mut Router, slot: Slot, touched: &mut Touched) {
+pub fn resend_changed_interest(router: &mut Router, slot: Slot, touched: &mut Touched) {
     if let Some(((account, name, origin), may_be_stale)) = touched.0.pop_first() {
-        interest_updates::tell_weight(
+        interest_updates::send_weight(
             router,
             slot,
             (account, &name, origin.as_deref()),
@@ -372,8 +379,8 @@ pub fn tell_again(router: &mut Router, slot: Slot, touched: &mut Touched) {
 }
 
 /// A link's old and new location.
-fn places_of(moved: Move) -> (LinkPlace, LinkPlace) {
-    let place = |shard, slot| LinkPlace { shard, slot };
+fn places_of(moved: Move) -> (LinkLocation, LinkLocation) {
+    let place = |shard, slot| LinkLocation { shard, slot };
     (
         place(moved.from, moved.old_id.slot),
         place(moved.to, moved.new_id.slot),

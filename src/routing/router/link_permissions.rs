@@ -23,7 +23,7 @@ const REPLIES_FOR_MIRRORS: &[u8] = b"$JSC.R.";
 
 /// A link's configured policy.
 #[derive(Clone, Debug)]
-pub struct LinkTerms {
+pub struct LinkPolicy {
     /// Publish permissions govern imports, and subscribe permissions govern exports.
     pub permissions: Option<Arc<Permissions>>,
     /// The system account, if the server replicates streams.
@@ -109,7 +109,7 @@ impl LeafPolicy {
     }
 }
 
-impl LinkTerms {
+impl LinkPolicy {
     /// Whether the other server may send the messages of a subject, or of a whole pattern.
     #[inline]
     pub fn imports(&self, account: AccountId, pattern: &[u8]) -> bool {

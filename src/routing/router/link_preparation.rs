@@ -18,7 +18,7 @@
 //!
 //! Invariant: a prepared shard stays prepared.
 
-use super::{LinkMail, Links, Router, link_mail, relay, standby};
+use super::{LinkControl, Links, Router, link_mail, relay, standby};
 use crate::interest::Cursor;
 use crate::links::FIRST_LINK_SHARD;
 use trunkline_base::ids::{ShardId, ShardSet};
@@ -96,7 +96,7 @@ impl Links {
         self.preparation.asked.contains(shard) && !self.is_prepared(shard)
     }
 
-    /// Whether `go_on_preparing` has something to do.
+    /// Whether `continue_preparing` has something to do.
     pub fn has_to_prepare(&self) -> bool {
         matches!(self.preparation.stage, Stage::Filling(_))
     }
@@ -106,20 +106,20 @@ impl Links {
         matches!(self.preparation.stage, Stage::Prepared)
     }
 
-    /// Handles [`LinkMail::Introduce`]. The caller then sends the introduction.
-    pub fn note_reader(&mut self, shard: ShardId) {
+    /// Handles [`LinkControl::Introduce`]. The caller then sends the introduction.
+    pub fn handle_introduce(&mut self, shard: ShardId) {
         self.preparation.readers.insert(shard);
     }
 
-    /// Handles [`LinkMail::Prepared`].
-    pub fn note_prepared(&mut self, shard: ShardId) {
+    /// Handles [`LinkControl::Prepared`].
+    pub fn handle_prepared(&mut self, shard: ShardId) {
         self.preparation.prepared.insert(shard);
     }
 }
 
 /// Makes a new shard store most subscriptions only as hashes, until it prepares for a link.
-pub fn do_without_names(router: &mut Router) {
-    router.interest.do_without_names();
+pub fn use_hashed_patterns(router: &mut Router) {
+    router.interest.use_hashed_patterns();
     let own = router.links.shard;
     let preparation = &mut router.links.preparation;
     preparation.stage = Stage::Unprepared;
@@ -139,13 +139,13 @@ pub fn prepare(router: &mut Router) {
     preparation.stage = Stage::Asking(peers.fold(ShardSet::EMPTY, ShardSet::union));
     preparation.readers.insert(own);
     router.interest.begin_naming();
-    link_mail::mail_all(router, || LinkMail::Introduce);
+    link_mail::mail_all(router, || LinkControl::Introduce);
 }
 
 /// Asks another shard to prepare.
 pub fn ask_to_prepare(router: &mut Router, shard: ShardId) {
     router.links.preparation.asked.insert(shard);
-    link_mail::mail(router, shard, LinkMail::Prepare);
+    link_mail::mail(router, shard, LinkControl::Prepare);
 }
 
 /// One step of an introduction: see [`Interest::announce_again`].
@@ -158,8 +158,8 @@ pub fn announce_again(router: &mut Router, pattern: u32) -> Option<u32> {
         .announce_again(pattern, &mut |wants| lanes.announce(wants))
 }
 
-/// Handles [`LinkMail::Introduced`].
-pub fn note_introduced(router: &mut Router, shard: ShardId) {
+/// Handles [`LinkControl::Introduced`].
+pub fn handle_introduced(router: &mut Router, shard: ShardId) {
     let stage = &mut router.links.preparation.stage;
     let Stage::Asking(awaited) = stage else {
         unreachable!("each shard introduces itself once, when it is asked");
@@ -173,7 +173,7 @@ pub fn note_introduced(router: &mut Router, shard: ShardId) {
 
 /// In the `Filling` stage, adds more client subscriptions to the interest tables, as far as the
 /// budget allows.
-pub fn go_on_preparing(router: &mut Router) {
+pub fn continue_preparing(router: &mut Router) {
     let Stage::Filling(mut cursor) = router.links.preparation.stage else {
         return;
     };
@@ -184,5 +184,5 @@ pub fn go_on_preparing(router: &mut Router) {
         }
     }
     router.links.preparation.stage = Stage::Prepared;
-    link_mail::mail_all(router, || LinkMail::Prepared);
+    link_mail::mail_all(router, || LinkControl::Prepared);
 }

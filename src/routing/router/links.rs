@@ -8,7 +8,7 @@ use super::link_preparation::Preparation;
 use super::lost_requests::OpenRequests;
 use super::relay::{Edge, Relay};
 use super::remote_backpressure::RemoteHolds;
-use super::{LinkTerms, Outboxes, Router, Traffic};
+use super::{LinkPolicy, Outboxes, Router, Traffic};
 use crate::account::Accounts;
 use crate::interest::{Entry, led_subject};
 use crate::links::{Family, LinkKind, LinkName, Share};
@@ -94,7 +94,7 @@ pub struct OpenLink {
     /// Whether the remote understands Trunkline's protocol extensions.
     pub is_trunkline: bool,
     pub has_traces: bool,
-    pub terms: LinkTerms,
+    pub terms: LinkPolicy,
     /// Messages dropped because the link was full.
     pub dropped: u64,
 }

@@ -93,7 +93,7 @@ use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId, Slot};
-use trunkline_base::limits::GIVE_BACK_EVERY;
+use trunkline_base::limits::RECLAIM_INTERVAL;
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_protocols::protocol::publish_batch::Place;
@@ -106,9 +106,9 @@ pub use delivery_hooks::{Miss, Onward, Shown, Unwatched, Watch};
 pub use imported_pulls::{OtherResponders, PULL_MARK};
 pub use link_delivery::Routed;
 pub use link_directory::layer_of;
-pub use link_mail::LinkMail;
-pub use link_move::{LinkMove, LinkRest, MovedLink, Touched};
-pub use link_permissions::{LeafPolicy, LinkTerms, SystemApi};
+pub use link_mail::LinkControl;
+pub use link_move::{LinkMove, LinkMoveRemainder, MovedLink, Touched};
+pub use link_permissions::{LeafPolicy, LinkPolicy, SystemApi};
 pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink, Oversized};
 pub use lost_requests::{LostRequest, RequestKind};
 pub use observed_deliveries::{Asked, Delivery};
@@ -117,7 +117,7 @@ pub use outbox::{
     SinkBatch, SinkGate, SinkMessage, SinkParts, StreamTicket, Traffic,
 };
 pub use publish::{Published, Publisher};
-pub use publish_batch::{PublishBatchTaken, PublishBatchTries};
+pub use publish_batch::{PublishBatchBackoff, PublishBatchTaken};
 pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, MarkedReply, RelayCursor, Relayed};
 pub use remote_backpressure::HoldNotice;
 pub use send_batch::SendBatch;
@@ -248,7 +248,7 @@ impl Router {
             lanes.announce(wants);
             links.note(wants);
         });
-        announcer::tell_links_noted(self);
+        announcer::flush_interest_to_links(self);
         result
     }
 
@@ -262,14 +262,15 @@ impl Router {
     }
 
     /// When [`Router::give_back`] has something to do.
-    pub fn give_back_at(&self) -> Option<Now> {
-        let next = self.given_back.after(GIVE_BACK_EVERY);
-        (self.lanes.has_to_give_back() || self.interest.has_to_give_back()).then_some(next)
+    pub fn reclaim_due_at(&self) -> Option<Now> {
+        let next = self.given_back.after(RECLAIM_INTERVAL);
+        (self.lanes.has_reclaimable_memory() || self.interest.has_reclaimable_memory())
+            .then_some(next)
     }
 
     /// Frees unused memory, if that is due.
     pub fn give_back(&mut self) {
-        if self.give_back_at().is_some_and(|at| at <= self.now) {
+        if self.reclaim_due_at().is_some_and(|at| at <= self.now) {
             self.interest.give_back();
             self.lanes.give_back();
             self.given_back = self.now;
@@ -301,7 +302,7 @@ impl Router {
                 links.note(wants);
             }
         });
-        announcer::tell_links_noted(self);
+        announcer::flush_interest_to_links(self);
     }
 
     /// Takes a subscription that has reached its delivery limit. Its session must remove it.
@@ -332,20 +333,23 @@ impl Router {
         observed.map(Observed::take_traced).unwrap_or_default()
     }
 
-    /// Sets whether [`Router::take_asked`] reports the reply subjects of a connection's deliveries.
+    /// Sets whether [`Router::take_reply_subjects`] reports the reply subjects of a connection's
+    /// deliveries.
     pub fn watch_replies(&mut self, slot: Slot, watch: bool) {
         Observed::watch_replies(&mut self.observed, slot, watch);
     }
 
     /// Takes the deliveries since the last call to which clients may respond.
-    pub fn take_asked(&mut self) -> Vec<Asked> {
+    pub fn take_reply_subjects(&mut self) -> Vec<Asked> {
         let observed = self.observed.as_mut();
-        let mut asked = observed.map(Observed::take_asked).unwrap_or_default();
+        let mut asked = observed
+            .map(Observed::take_reply_subjects)
+            .unwrap_or_default();
         asked.append(&mut self.scratch.tracked);
         asked
     }
 
-    /// Whether there is something for [`Router::take_traced`] or [`Router::take_asked`].
+    /// Whether there is something for [`Router::take_traced`] or [`Router::take_reply_subjects`].
     #[inline]
     pub fn has_observed(&self) -> bool {
         self.observed
@@ -367,38 +371,38 @@ impl Router {
             pattern,
             queue,
         };
-        announcer::tell_links(self, entry, 1);
+        announcer::send_interest_to_links(self, entry, 1);
     }
 
     /// Applies an announcement from another shard.
-    pub fn peer_wants(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
+    pub fn apply_peer_update(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         if !wants.layer.has_patterns() {
-            return self.note_special(peer, wants);
+            return self.apply_special_update(peer, wants);
         } else if standby::defers(self, peer, wants) {
             return;
         }
         let before = announcer::weight_before(self, wants);
-        self.interest.peer_wants(peer, wants);
+        self.interest.apply_peer_update(peer, wants);
         if let Some(before) = before {
-            announcer::tell_links_of_peer(self, wants, before);
+            announcer::propagate_peer_change(self, wants, before);
         }
     }
 
     /// Applies an announcement that is not about a subscription.
     #[inline(never)]
-    fn note_special(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
+    fn apply_special_update(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         let layer = wants.layer;
         let account = wants.layer.account();
         if layer == Layer::pulls(account) {
             imported_pulls::note_pull(self, wants);
         } else if layer == Layer::interest_table(account) {
-            remote_subscriptions::note_shift(self, wants);
+            remote_subscriptions::apply_weight_change(self, wants);
         } else if layer == Layer::reply_routes(account) {
-            reply_routes::note_reply_route(self, wants);
+            reply_routes::apply_reply_route(self, wants);
         } else {
             debug_assert_eq!(layer, Layer::moved_groups(account));
             let this_shard = self.lanes.shard();
-            self.interest.note_moved_group(peer, this_shard, wants);
+            self.interest.apply_moved_group(peer, this_shard, wants);
         }
     }
 }

@@ -97,7 +97,7 @@ impl Observed {
     }
 
     #[cold]
-    pub(super) fn note_delivery(
+    pub(super) fn record_delivery(
         &mut self,
         slot: Slot,
         dialect: Dialect,
@@ -118,7 +118,7 @@ impl Observed {
         std::mem::take(&mut self.traced)
     }
 
-    pub(super) fn take_asked(&mut self) -> Vec<Asked> {
+    pub(super) fn take_reply_subjects(&mut self) -> Vec<Asked> {
         std::mem::take(&mut self.asked)
     }
 }
@@ -152,7 +152,7 @@ mod tests {
             reply_len: 1,
             header_len: None,
         };
-        all.note_delivery(Slot(3), Dialect::Msg, b"HMSG a 1 ", &message);
+        all.record_delivery(Slot(3), Dialect::Msg, b"HMSG a 1 ", &message);
         for (slot, reply) in [(3, "r"), (3, ""), (2, "r"), (100, "r")] {
             all.note_reply(Slot(slot), reply.as_bytes());
         }
@@ -162,7 +162,7 @@ mod tests {
             reply: b"r"[..].into(),
         };
         assert!(!all.is_empty());
-        assert_eq!(all.take_asked(), [asked]);
+        assert_eq!(all.take_reply_subjects(), [asked]);
         assert!(all.is_empty() && all.take_traced().is_empty());
         Observed::watch_replies(&mut observed, Slot(3), false);
         assert!(observed.is_none());

@@ -69,7 +69,7 @@ impl Router {
     /// see that subject instead. No client published the message, so it is not counted as dropped
     /// if it has no recipient.
     #[inline(never)]
-    pub fn publish_unasked(
+    pub fn publish_for_stream(
         &mut self,
         publisher: Publisher<'_>,
         message: Message<'_>,

@@ -77,7 +77,7 @@ impl Shares {
 impl<W: Watch> Delivering<'_, W> {
     /// Delivers each message to a random member among the group's first `among`. Local members come
     /// first. Returns the number of messages that have a recipient.
-    pub(super) fn share_out(
+    pub(super) fn distribute_to_members(
         &mut self,
         copy: &Copy<'_>,
         fanout: &Fanout,
@@ -176,7 +176,7 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> bool {
         let number = self.rng.below(among);
         number < group.here && self.deliver_to_member(copy, fanout, group, number)
-            || self.hand_on(copy, fanout, group, number)
+            || self.redirect_to_shard(copy, fanout, group, number)
     }
 
     fn send_pick(
@@ -203,8 +203,8 @@ impl<W: Watch> Delivering<'_, W> {
     /// whether there is one. `number` is the index of the member that was drawn.
     ///
     /// If there is none, a message from another server is not lost yet: the caller passes it to
-    /// [`Router::hand_to_other_servers`](super::Router::hand_to_other_servers).
-    pub(super) fn hand_on(
+    /// [`Router::redirect_to_other_servers`](super::Router::redirect_to_other_servers).
+    pub(super) fn redirect_to_shard(
         &mut self,
         copy: &Copy<'_>,
         fanout: &Fanout,

@@ -47,7 +47,7 @@ struct RemoteHold {
 /// their limits.
 const HOLDS_MAX: usize = 4096;
 /// The number of holds scanned per budget step.
-const HOLDS_A_STEP: usize = 4;
+const HOLDS_PER_STEP: usize = 4;
 
 impl RemoteHold {
     fn new(account: AccountId, pattern: Box<[u8]>) -> RemoteHold {
@@ -70,8 +70,8 @@ impl RemoteHold {
 
 impl Router {
     /// Starts, renews or ends a hold.
-    pub fn hold_for_far_stream(&mut self, notice: HoldNotice) {
-        self.charge(price::LOOK_UP + self.links.holds.all.len() / HOLDS_A_STEP);
+    pub fn apply_remote_hold(&mut self, notice: HoldNotice) {
+        self.charge(price::LOOK_UP + self.links.holds.all.len() / HOLDS_PER_STEP);
         let holds = &mut self.links.holds;
         let outboxes = &mut self.outboxes;
         let now = outboxes.now();

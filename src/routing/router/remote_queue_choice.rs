@@ -9,7 +9,7 @@
 use super::delivery::{Copy, Delivering};
 use super::link_delivery::{FOR_TRUNKLINES_ONLY, from_number};
 use super::{OpenLink, Origin, Watch};
-use crate::interest::{Fanout, GroupFanout, LinkPlace, sum_of_weights};
+use crate::interest::{Fanout, GroupFanout, LinkLocation, sum_of_weights};
 use crate::links::LinkKind;
 use std::time::Duration;
 use trunkline_base::ids::{ShardId, Slot};
@@ -105,7 +105,7 @@ impl<W: Watch> Delivering<'_, W> {
         &self,
         copy: &Copy<'_>,
         group: &GroupFanout,
-        place: LinkPlace,
+        place: LinkLocation,
     ) -> Option<&OpenLink> {
         self.links.directory.get(place).filter(|link| {
             (link.is_trunkline || copy.routing.hops < FOR_TRUNKLINES_ONLY)

@@ -34,7 +34,7 @@ pub(super) fn route(slot: Slot, pending_max: usize) -> OpenLink {
         has_headers: true,
         is_trunkline: true,
         has_traces: false,
-        terms: LinkTerms {
+        terms: LinkPolicy {
             permissions: None,
             replicates_in: None,
             pending_max,
@@ -176,7 +176,7 @@ fn picks_are_proportional_to_members_across_shards_and_follow_them() {
         }
         let layer = Layer::own(AccountId::GLOBAL);
         let mut memo = Memo::default();
-        router.peer_wants(ShardId(1), &InterestUpdate::new(layer, b"a", b"q", there));
+        router.apply_peer_update(ShardId(1), &InterestUpdate::new(layer, b"a", b"q", there));
         let share = share_of(&mut router, count, &mut memo);
         assert!(
             about(count, here, here + u64::from(there)).contains(&share),
@@ -190,7 +190,7 @@ fn picks_are_proportional_to_members_across_shards_and_follow_them() {
         let share = share_of(&mut router, count, &mut memo);
         let whole = here + 2 + u64::from(there);
         assert!(about(count, here + 2, whole).contains(&share), "{share}");
-        router.peer_wants(
+        router.apply_peer_update(
             ShardId(1),
             &InterestUpdate::new(layer, b"a", b"q", there + 6),
         );
@@ -200,7 +200,7 @@ fn picks_are_proportional_to_members_across_shards_and_follow_them() {
             "{share}"
         );
         // Members with a wildcard pattern are in the same group.
-        router.peer_wants(ShardId(1), &InterestUpdate::new(layer, b"*", b"q", 4));
+        router.apply_peer_update(ShardId(1), &InterestUpdate::new(layer, b"*", b"q", 4));
         let share = share_of(&mut router, count, &mut memo);
         assert!(
             about(count, here + 2, whole + 10).contains(&share),
@@ -240,7 +240,7 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
     let layer = Layer::own(AccountId::GLOBAL);
     for number in 0..100 {
         let name = format!("q{number}").into_bytes();
-        router.peer_wants(
+        router.apply_peer_update(
             ShardId(1 + number % 2),
             &InterestUpdate::new(layer, b"a", &name, 1),
         );
@@ -275,8 +275,8 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
 fn a_message_for_members_that_have_gone_is_not_handed_on_for_ever() {
     let mut all = routers(2, 1 << 30);
     let layer = Layer::own(AccountId::GLOBAL);
-    all[0].peer_wants(ShardId(1), &InterestUpdate::new(layer, b"a", b"q", 1));
-    all[1].peer_wants(ShardId(0), &InterestUpdate::new(layer, b"a", b"q", 1));
+    all[0].apply_peer_update(ShardId(1), &InterestUpdate::new(layer, b"a", b"q", 1));
+    all[1].apply_peer_update(ShardId(0), &InterestUpdate::new(layer, b"a", b"q", 1));
     let mut tail = Vec::new();
     let uniform = UniformBatch::of_one(message("a", &mut tail));
     publish(&mut all[0], &uniform, &mut Memo::default());
@@ -337,7 +337,7 @@ fn check_uniform_for_group(limit: Option<u64>) {
     for slot in [SELF, OTHER] {
         join_as(slot, &mut all[1], "a", "q");
     }
-    all[0].peer_wants(
+    all[0].apply_peer_update(
         ShardId(1),
         &InterestUpdate::new(Layer::own(AccountId::GLOBAL), b"a", b"q", 2),
     );
@@ -444,7 +444,7 @@ fn a_message_can_show_another_subject() {
             echo: true,
             memo: &mut Memo::default(),
         };
-        router.publish_unasked(publisher, message, shown)
+        router.publish_for_stream(publisher, message, shown)
     };
     let shown = Some(&b"orders.new"[..]);
     assert_eq!(publish(&mut router, shown), Published::Undelivered);
@@ -492,7 +492,7 @@ fn subscriptions_behind_links_count_on_each_shard() {
             };
             let queue = [queue, slot].concat();
             let wants = InterestUpdate::new(Layer::links(account), text, &queue, weight);
-            all[0].peer_wants(ShardId(1), &wants);
+            all[0].apply_peer_update(ShardId(1), &wants);
             for router in &mut all {
                 let changed = router.interest.watches.next_changed();
                 assert_eq!(changed.map(|(account, _)| account), Some(account));
@@ -504,7 +504,7 @@ fn subscriptions_behind_links_count_on_each_shard() {
                 router.interest.has_subscription(account, b"b", false),
                 router
                     .interest
-                    .is_heard_in_group(Scope::published(account), b"b", b"q"),
+                    .has_group_interest(Scope::published(account), b"b", b"q"),
                 router.is_wanted(account, b"_R_.there.pull_"),
                 router.foreign_jetstream(),
             ];
@@ -517,21 +517,21 @@ fn subscriptions_behind_links_count_on_each_shard() {
 
 #[test]
 fn what_the_last_route_of_another_shard_has_wanted_ends_with_it_at_once() {
-    use crate::interest::LinkPlace;
+    use crate::interest::LinkLocation;
     let account = AccountId::GLOBAL;
     let shard = ShardId(1);
     let slot = Slot(2);
     let mut router = routers(2, 1 << 30).swap_remove(0);
     for pattern in ["a", "*.b"] {
         let wants = InterestUpdate::new(Layer::links(account), pattern.as_bytes(), b"", 1);
-        router.peer_wants(shard, &wants);
+        router.apply_peer_update(shard, &wants);
     }
     let wanted =
         |router: &mut Router| ["a", "x.b"].map(|it| router.is_wanted(account, it.as_bytes()));
     for _ in 0..2 {
-        link_directory::note_open_link(&mut router, shard, Arc::new(route(slot, 1)));
+        link_directory::handle_link_opened(&mut router, shard, Arc::new(route(slot, 1)));
         assert_eq!(wanted(&mut router), [true; 2]);
-        link_directory::note_closed_link(&mut router, LinkPlace { shard, slot });
+        link_directory::handle_link_closed(&mut router, LinkLocation { shard, slot });
         assert_eq!(wanted(&mut router), [false; 2]);
     }
 }
@@ -559,7 +559,7 @@ fn a_direct_get_without_a_replica_is_lost_at_once() {
                 .interest
                 .is_heard(copy.routing.scope, subject.as_bytes(), &mut memo)
         );
-        router.hand_to_other_servers(copy, &[crate::interest::SYSTEM_QUEUE], &Unwatched);
+        router.redirect_to_other_servers(copy, &[crate::interest::SYSTEM_QUEUE], &Unwatched);
         assert_eq!(router.take_lost_requests().len(), lost);
         assert_eq!(router.links.lost_requests_due_at(), None);
     }

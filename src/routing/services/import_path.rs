@@ -126,7 +126,7 @@ impl<'a> ImportPath<'a> {
     }
 
     /// Ends a crossing, and restores the journal if it was set aside.
-    pub(super) fn come_back(&mut self, crossing: Crossing<'a>) {
+    pub(super) fn end_crossing(&mut self, crossing: Crossing<'a>) {
         if crossing.set_aside.is_some() {
             self.journal = crossing.set_aside;
         }

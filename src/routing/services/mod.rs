@@ -70,7 +70,7 @@ use recent::Recent;
 use refusals::Refusals;
 use remote_latency::RemoteLatency;
 pub use replies::is_measured;
-use replies::{Awaited, Replies};
+use replies::{PendingResponse, Replies};
 pub use requesters::Requester;
 pub use requests::{is_for_jetstream, is_server_request};
 use server_quota::ServerQuota;
@@ -105,8 +105,8 @@ pub struct Services {
     /// The clock for timestamps in measurements.
     wall: WallClock,
     rng: Rng,
-    /// The recursion depth of [`Services::travel`]. `crossings_steps` is the cost of the current
-    /// message's crossings so far.
+    /// The recursion depth of [`Services::route_across_accounts`]. `crossings_steps` is the cost of
+    /// the current message's crossings so far.
     nested: usize,
     crossings_steps: usize,
 }
@@ -170,7 +170,8 @@ impl Services {
         for (one, done) in uniform.singly().zip(1..) {
             router.charge(price::LOOK_UP);
             let mut import_path = ImportPath::new(scope.account(), sender, echo, describe);
-            let reached = self.travel(router, scope, &one.first, shared, &mut import_path);
+            let reached =
+                self.route_across_accounts(router, scope, &one.first, shared, &mut import_path);
             router.counters.dropped_no_interest += u64::from(!reached);
             reached_any |= reached;
             if router.holds_back(uniform, done) {
@@ -196,11 +197,11 @@ impl Services {
         let mut import_path =
             ImportPath::new(scope.account(), publisher.sender, publisher.echo, describe);
         import_path.is_answer = message.reply().is_empty();
-        let reached = self.travel(router, scope, message, shared, &mut import_path);
+        let reached = self.route_across_accounts(router, scope, message, shared, &mut import_path);
         router.counters.dropped_no_interest += u64::from(!reached);
     }
 
-    /// Publishes a stream's message for which [`Router::publish_unasked`] returned
+    /// Publishes a stream's message for which [`Router::publish_for_stream`] returned
     /// [`Published::Imported`]. Subscribers see the subject `shown`. Returns whether any received
     /// it.
     ///
@@ -220,7 +221,7 @@ impl Services {
         import_path.shown = shown;
         import_path.is_answer = true;
         let scope = Scope::published(account);
-        self.travel(router, scope, message, None, &mut import_path)
+        self.route_across_accounts(router, scope, message, None, &mut import_path)
     }
 
     /// Routes a leaf node's message into other accounts, after [`Router::publish_routed`] has
@@ -240,7 +241,7 @@ impl Services {
         import_path.delivered = Some(is_reached);
         import_path.shown = shown;
         import_path.journal = journal;
-        self.travel(router, scope, message, None, &mut import_path);
+        self.route_across_accounts(router, scope, message, None, &mut import_path);
     }
 
     /// Publishes a request that the server has composed itself, and that may be for JetStream.
@@ -255,7 +256,7 @@ impl Services {
         let sender = Sender::server(router.lanes.shard());
         let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::new(account, sender, true, &describe);
-        self.travel(
+        self.route_across_accounts(
             router,
             Scope::published(account),
             message,
@@ -279,7 +280,7 @@ impl Services {
         let sender = publisher.sender;
         let mut import_path = ImportPath::new(scope.account(), sender, publisher.echo, describe);
         import_path.journal = journal;
-        let reached = self.travel(router, scope, message, shared, &mut import_path);
+        let reached = self.route_across_accounts(router, scope, message, shared, &mut import_path);
         router.counters.dropped_no_interest += u64::from(!reached);
         reached
     }
@@ -340,7 +341,7 @@ impl Services {
     }
 
     /// Publishes a trace event.
-    pub fn say_event(&mut self, router: &mut Router, event: &TraceEvent) {
+    pub fn publish_trace_event(&mut self, router: &mut Router, event: &TraceEvent) {
         let TraceEvent {
             account,
             destination,
@@ -367,7 +368,7 @@ impl Services {
         let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::of_server(account, router.lanes.shard(), &describe);
         let scope = Scope::published(account);
-        self.travel(router, scope, &message, None, &mut import_path);
+        self.route_across_accounts(router, scope, &message, None, &mut import_path);
     }
 
     /// A new identifier for an event.
@@ -416,7 +417,7 @@ impl Services {
 
     /// Publishes a message in the account of `scope`, and routes it on through that account's
     /// service imports. Returns whether any subscription received it.
-    fn travel(
+    fn route_across_accounts(
         &mut self,
         router: &mut Router,
         scope: Scope,
@@ -438,7 +439,7 @@ impl Services {
     }
 
     /// Charges for routing a message into another account. Returns `false` if a limit is reached.
-    fn pay_crossing(&mut self, router: &mut Router, message: &Message<'_>) -> bool {
+    fn charge_crossing(&mut self, router: &mut Router, message: &Message<'_>) -> bool {
         if self.nested > CROSSINGS_NESTED_MAX || self.crossings_steps >= CROSSINGS_STEPS_MAX {
             self.counters.requests_refused += 1;
             return false;
@@ -483,12 +484,12 @@ impl Services {
         let imports = match hops.len() {
             // No need to check: if the only import has no subscriber, no response stays pending.
             ..=1 => 1,
-            _ => router.heard_imports(account, &hops),
+            _ => router.count_imports_with_interest(account, &hops),
         };
         let responders = usize::from(reached) + imports;
         for hop in &hops {
             import_path.responders = responders;
-            if !self.pay_crossing(router, message) {
+            if !self.charge_crossing(router, message) {
                 break;
             }
             reached |= match hop {
@@ -598,7 +599,7 @@ impl Services {
 
     /// Cancels a pending response if no subscription would receive it.
     fn forget_if_unwanted(&mut self, router: &mut Router, key: u32) {
-        let Some((importer, reply)) = self.replies.get(key).map(Awaited::requester) else {
+        let Some((importer, reply)) = self.replies.get(key).map(PendingResponse::requester) else {
             return;
         };
         let scope = Scope::published(importer);
@@ -623,7 +624,7 @@ impl Services {
     }
 
     /// Publishes why a response will not arrive, if its request is measured.
-    fn report_failure(&mut self, router: &mut Router, awaited: &Awaited, failure: Failure) {
+    fn report_failure(&mut self, router: &mut Router, awaited: &PendingResponse, failure: Failure) {
         if let Some(measured) = &awaited.measured {
             let outcome = Outcome::Failed(failure);
             self.report(router, awaited.exporter, measured, &outcome);

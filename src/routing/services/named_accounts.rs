@@ -7,7 +7,7 @@
 
 use super::Services;
 use super::import_path::ImportPath;
-use super::replies::Awaited;
+use super::replies::PendingResponse;
 use crate::account::ExportId;
 use crate::interest::{Memo, Scope};
 use crate::router::{Publisher, Router, Sender, Unwatched};
@@ -61,7 +61,7 @@ impl Services {
         let system = router.interest.accounts().system();
         let mut reply = Vec::new();
         if !message.reply().is_empty() {
-            let awaited = Awaited {
+            let awaited = PendingResponse {
                 exporter: account,
                 importer: system,
                 reply: message.reply().into(),

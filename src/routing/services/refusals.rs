@@ -41,7 +41,7 @@ impl Services {
     /// if it refuses a request that others also received, in which case the caller must not publish
     /// it.
     #[inline]
-    pub fn takes_refusal(
+    pub fn intercepts_refusal(
         &mut self,
         router: &mut Router,
         (account, slot): (AccountId, Slot),

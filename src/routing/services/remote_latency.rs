@@ -103,7 +103,7 @@ impl Services {
         self.replies.name_server(&hash);
     }
 
-    /// Whether a message of the system account is for [`Services::take_half`].
+    /// Whether a message of the system account is for [`Services::handle_remote_half`].
     #[inline]
     pub fn is_half(&self, subject: &[u8]) -> bool {
         *self.remote.subject == *subject
@@ -120,7 +120,7 @@ impl Services {
 
     /// Forwards another server's half to the requester's shard. Ignores an invalid one.
     #[cold]
-    pub fn take_half(&mut self, router: &mut Router, json: &[u8]) {
+    pub fn handle_remote_half(&mut self, router: &mut Router, json: &[u8]) {
         let json = if json.len() <= HALF_BYTES_MAX {
             json
         } else {
@@ -134,14 +134,14 @@ impl Services {
         let subject = half.req_id.as_bytes();
         let is_valid = subject.len() <= REPLY_BYTES_MAX && is_measured(subject);
         if let Some(account) = account.filter(|_| is_valid && half.m2.service.is_some()) {
-            self.spread_responder(router, account, subject, half.m2);
+            self.broadcast_responder(router, account, subject, half.m2);
         }
     }
 
     /// Sends a responder's identity to the shards that will receive its response. With gateways,
     /// the request and the response use different links, so the shards with inbound gateways are
     /// notified too.
-    pub(super) fn spread_responder(
+    pub(super) fn broadcast_responder(
         &mut self,
         router: &mut Router,
         account: AccountId,

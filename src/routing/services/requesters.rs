@@ -40,11 +40,11 @@ impl Services {
             router.lanes.send_host_message(peer, account, value);
         }
         router.charge(steps);
-        self.note_requester(account, requester);
+        self.record_requester(account, requester);
     }
 
     /// Stores the details of a requester on any shard.
-    pub fn note_requester(&mut self, account: AccountId, requester: Requester) {
+    pub fn record_requester(&mut self, account: AccountId, requester: Requester) {
         let name = name_of(requester.sender);
         let bytes = bytes_of(&requester.info);
         self.requesters

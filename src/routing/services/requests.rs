@@ -3,7 +3,7 @@
 use super::import_path::ImportPath;
 use super::latency::{self, Failure, Outcome};
 use super::refusals::Asked;
-use super::replies::Awaited;
+use super::replies::PendingResponse;
 use super::{Services, narrow};
 use crate::account::ServiceImport;
 use crate::interest::Scope;
@@ -25,7 +25,7 @@ use trunkline_protocols::protocol::route::delivery::is_ack;
 
 /// A request was rejected because the pending responses reached a limit of `replies`.
 #[derive(Debug)]
-pub(super) struct TooManyAwaited;
+pub(super) struct TooManyPending;
 
 /// How long trace events from other servers are accepted.
 const EVENTS_WITHIN: Duration = Duration::from_secs(10);
@@ -133,7 +133,7 @@ impl Services {
             if needs_turn {
                 message_origin::set_api_turn(router, ApiTurn::Taken);
             }
-            let reached = self.travel(router, scope, &message, shared, import_path);
+            let reached = self.route_across_accounts(router, scope, &message, shared, import_path);
             message_origin::set_api_turn(router, turn);
             import_path.shown = shown;
             import_path.passed.pop();
@@ -141,7 +141,7 @@ impl Services {
         });
         (import_path.requester, import_path.shares_requester) = before;
         let is_delivered = crossing.is_delivered;
-        import_path.come_back(crossing);
+        import_path.end_crossing(crossing);
         if (!reached || !is_delivered)
             && let Some(awaited) = self.replies.take(import.from, &reply)
             && !reached
@@ -160,7 +160,7 @@ impl Services {
         there: &[u8],
         message: &Message<'_>,
         import_path: &ImportPath<'_>,
-    ) -> Result<Option<u32>, TooManyAwaited> {
+    ) -> Result<Option<u32>, TooManyPending> {
         let accounts = Arc::clone(router.interest.accounts());
         let import = accounts.service(importer, number);
         let both = import.and_then(|import| Some((import, accounts.export(import.export)?)));
@@ -181,7 +181,7 @@ impl Services {
             return Ok(None);
         }
         let measured = measured.filter(|_| export.responses == ResponseKind::Singleton);
-        let awaited = Awaited {
+        let awaited = PendingResponse {
             exporter: import.from,
             importer,
             reply: message.reply().into(),
@@ -217,7 +217,7 @@ impl Services {
         import: &ServiceImport,
         message: &Message<'_>,
     ) -> Option<Vec<u8>> {
-        let awaited = Awaited {
+        let awaited = PendingResponse {
             exporter: import.from,
             importer,
             reply: TraceRequest::read(message.headers())?.destination?.into(),
@@ -236,8 +236,8 @@ impl Services {
     pub(super) fn wait_for(
         &mut self,
         router: &mut Router,
-        awaited: Awaited,
-    ) -> Result<u32, TooManyAwaited> {
+        awaited: PendingResponse,
+    ) -> Result<u32, TooManyPending> {
         if self.announced.insert(awaited.exporter) {
             router.expect_responses(awaited.exporter, self.replies.prefix());
         }
@@ -246,7 +246,7 @@ impl Services {
             Err(refused) => {
                 self.counters.requests_refused += 1;
                 self.report_failure(router, &refused, Failure::Unavailable);
-                Err(TooManyAwaited)
+                Err(TooManyPending)
             }
         }
     }

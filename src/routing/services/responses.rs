@@ -4,7 +4,7 @@ use super::Services;
 use super::import_path::ImportPath;
 use super::latency::{Failure, Measured, Outcome};
 use super::remote_latency::Responder;
-use super::replies::Awaited;
+use super::replies::PendingResponse;
 use crate::interest::Scope;
 use crate::lanes::Carried;
 use crate::router::{Router, Sender};
@@ -21,7 +21,7 @@ use trunkline_protocols::protocol::route::delivery::is_ack;
 
 impl Services {
     /// Sends other shards the identity of the next response's publisher, because the requester's
-    /// shard measures the service. [`Services::note_responder`] handles it there.
+    /// shard measures the service. [`Services::handle_responder`] handles it there.
     #[cold]
     pub fn introduce_responder(
         &mut self,
@@ -34,11 +34,11 @@ impl Services {
             responder: describe(Detail::Full),
             service: None,
         };
-        self.spread_responder(router, account, subject, responder);
+        self.broadcast_responder(router, account, subject, responder);
     }
 
     /// Handles a responder's identity, or the report that an account's JetStream refused a request.
-    pub fn note_responder(
+    pub fn handle_responder(
         &mut self,
         router: &mut Router,
         account: AccountId,
@@ -167,7 +167,7 @@ impl Services {
         // direction.
         let wants_answer = message.reply_len > 0 && !is_ack(message.reply());
         let answer = wants_answer.then(|| {
-            let awaited = Awaited {
+            let awaited = PendingResponse {
                 exporter: importer,
                 importer: exporter,
                 reply: message.reply().into(),
@@ -213,13 +213,13 @@ impl Services {
             let was_answer = std::mem::replace(&mut import_path.is_answer, true);
             let sender = import_path.sender;
             import_path.sender = sender.responding();
-            let reached = self.travel(router, scope, &moved, shared, import_path);
+            let reached = self.route_across_accounts(router, scope, &moved, shared, import_path);
             import_path.sender = sender;
             import_path.is_answer = was_answer;
             import_path.passed.pop();
             reached
         });
-        import_path.come_back(crossing);
+        import_path.end_crossing(crossing);
         // An empty response ends a response stream, unless it is an empty message that a consumer
         // delivers.
         let is_end = message.size() == 0 && !is_ack(message.reply());

@@ -288,10 +288,10 @@ fn a_response_is_not_passed_on_behind_too_much() {
         let layer = Layer::own(AccountId::GLOBAL);
         shard
             .router
-            .peer_wants(there.shard(), &InterestUpdate::new(layer, b"in", b"", 1));
+            .apply_peer_update(there.shard(), &InterestUpdate::new(layer, b"in", b"", 1));
         shard
             .router
-            .peer_wants(there.shard(), &InterestUpdate::new(layer, b"fill", b"", 1));
+            .apply_peer_update(there.shard(), &InterestUpdate::new(layer, b"fill", b"", 1));
         assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in"));
         let reply = reply_of(&mut shard, RESPONDER);
         // One parcel fits the lane.

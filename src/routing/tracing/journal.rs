@@ -123,7 +123,7 @@ impl Watch for &mut Journal {
     }
 
     fn saw(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<Miss>) {
-        self.note_delivery(Some(slot), subscription, miss);
+        self.record_delivery(Some(slot), subscription, miss);
     }
 
     fn send<'p>(
@@ -168,7 +168,7 @@ impl Watch for &mut Journal {
                 return;
             }
         }
-        self.note_delivery(None, subscription, None);
+        self.record_delivery(None, subscription, None);
     }
 
     fn reach_link(&mut self, link: &OpenLink, headers: &[u8]) -> Onward {
@@ -235,7 +235,7 @@ impl Journal {
         }
     }
 
-    fn note_delivery(
+    fn record_delivery(
         &mut self,
         slot: Option<Slot>,
         subscription: SubscriptionId,

@@ -179,7 +179,7 @@ impl Traces {
 
     /// Records why the message being traced was rejected. Does nothing if no message is being
     /// traced.
-    pub fn note_refusal(&mut self, error: &str) {
+    pub fn record_rejection(&mut self, error: &str) {
         if let Some(journal) = &self.journal
             && let Some(trace) = self.waiting.get_mut(journal.number())
         {
@@ -189,7 +189,7 @@ impl Traces {
 
     /// Records the mapped subject of the message being traced. Does nothing if no message is being
     /// traced.
-    pub fn note_mapping(&mut self, subject: &[u8]) {
+    pub fn record_mapping(&mut self, subject: &[u8]) {
         if let Some(journal) = &mut self.journal {
             journal.map(subject);
         }
@@ -252,7 +252,7 @@ impl Traces {
         !self.journals.is_empty()
     }
 
-    /// Takes this turn's journals, for [`Traces::write_up`].
+    /// Takes this turn's journals, for [`Traces::render_journal`].
     pub fn take_journals(&mut self) -> Vec<Journal> {
         std::mem::take(&mut self.journals)
     }
@@ -261,7 +261,7 @@ impl Traces {
     /// is this shard and the trace is now complete. `connection` describes the connection in a
     /// slot.
     #[cold]
-    pub fn write_up(
+    pub fn render_journal(
         &mut self,
         journal: &Journal,
         router: &mut Router,

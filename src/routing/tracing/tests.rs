@@ -124,11 +124,11 @@ impl Routers {
         let journal = traces.journal().expect("a trace has begun");
         let reached = router.publish_here(publisher, message, None, journal);
         traces.end(router);
-        self.write_up(0);
+        self.render_journal(0);
         reached
     }
 
-    fn write_up(&mut self, shard: usize) {
+    fn render_journal(&mut self, shard: usize) {
         let name = |slot: Slot| Connection {
             number: u64::from(slot.0) + 10 * shard as u64,
             name: self.name.clone(),
@@ -136,7 +136,7 @@ impl Routers {
         };
         let Part { router, traces } = &mut self.all[shard];
         for journal in traces.take_journals() {
-            let event = traces.write_up(&journal, router, &self.info, &name);
+            let event = traces.render_journal(&journal, router, &self.info, &name);
             event.into_iter().for_each(|event| say(router, &event));
         }
     }
@@ -151,7 +151,7 @@ impl Routers {
         while let Some((peer, parcel)) = self.all[shard].router.lanes.next_arrival() {
             self.unpack(shard, peer, &parcel);
         }
-        self.write_up(shard);
+        self.render_journal(shard);
     }
 
     fn unpack(&mut self, shard: usize, peer: ShardId, parcel: &Parcel) {
@@ -171,7 +171,7 @@ impl Routers {
                     let event = traces.hear(report, router, &self.info);
                     event.into_iter().for_each(|event| say(router, &event));
                 }
-                Item::InterestUpdate(wants) => router.peer_wants(peer, &wants),
+                Item::InterestUpdate(wants) => router.apply_peer_update(peer, &wants),
                 Item::Responder { .. }
                 | Item::HostMessage(..)
                 | Item::Pause(..)

@@ -36,7 +36,7 @@ mod tests;
 mod traffic;
 
 pub use loads::Loads;
-pub(super) use newcomers::Newcomers;
+pub(super) use newcomers::ConnectionPlacer;
 
 use loads::load_of;
 use plan::Plan;
@@ -100,7 +100,7 @@ impl Connections for Shard {
     }
 
     fn subscriptions_to_move(&self, id: ConnectionId, to: ShardId) -> Option<usize> {
-        self.weigh_move(id, to).ok()
+        self.move_cost(id, to).ok()
     }
 
     fn message_counts(&self) -> MessageCounts {
@@ -175,7 +175,7 @@ impl Balance {
 
     /// Records that the shard has become idle.
     #[inline]
-    pub(super) fn rests(&mut self, now: Now) {
+    pub(super) fn record_idle(&mut self, now: Now) {
         self.idle_since = Some(self.loads.time(now));
     }
 
@@ -186,7 +186,7 @@ impl Balance {
     }
 
     /// Postpones decisions after connections have arrived.
-    pub(super) fn settles(&mut self, now: Now) {
+    pub(super) fn postpone_decisions(&mut self, now: Now) {
         self.decides_from = self.loads.time(now).after(SETTLING);
     }
 

@@ -19,16 +19,16 @@ const TLS_LOGIN: Duration = Duration::from_micros(500);
 const BACKLOG_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(crate) struct Newcomers {
+pub(crate) struct ConnectionPlacer {
     loads: Loads,
     /// For each shard, when it is expected to finish its assigned logins.
     done_at: Vec<Now>,
 }
 
-impl Newcomers {
-    pub(crate) fn new(loads: Loads) -> Newcomers {
+impl ConnectionPlacer {
+    pub(crate) fn new(loads: Loads) -> ConnectionPlacer {
         let done_at = vec![Now::ZERO; loads.shards.read(Now::ZERO).count()];
-        Newcomers { loads, done_at }
+        ConnectionPlacer { loads, done_at }
     }
 
     /// Chooses the first shard that is not full, or else the least busy one.
@@ -59,7 +59,7 @@ mod tests {
 
     /// The number of clients that each of eight shards gets when `clients` connect at this
     /// interval.
-    fn counts(newcomers: &mut Newcomers, clients: u32, interval: Duration) -> [u32; 8] {
+    fn counts(newcomers: &mut ConnectionPlacer, clients: u32, interval: Duration) -> [u32; 8] {
         let mut counts = [0; 8];
         for client in 0..clients {
             let now = Now::ZERO.after(interval * client);
@@ -72,7 +72,7 @@ mod tests {
     fn newcomers_go_to_the_first_shard_with_room() {
         let loads = Loads::new(3, 3);
         let now = Now::ZERO.after(WINDOW);
-        let place = |now| Newcomers::new(loads.clone()).place(false, now);
+        let place = |now| ConnectionPlacer::new(loads.clone()).place(false, now);
         assert_eq!(place(now), ShardId(0));
         loads.shards.write(ShardId(0), FULL, now);
         assert_eq!(place(now), ShardId(1));
@@ -85,19 +85,19 @@ mod tests {
 
     #[test]
     fn a_storm_of_handshakes_spreads_before_any_load_is_measured() {
-        let mut newcomers = Newcomers::new(Loads::new(8, 8));
+        let mut newcomers = ConnectionPlacer::new(Loads::new(8, 8));
         assert_eq!(counts(&mut newcomers, 10_000, Duration::ZERO), [1250; 8]);
     }
 
     #[test]
     fn handshakes_that_one_shard_keeps_up_with_stay_there() {
-        let mut newcomers = Newcomers::new(Loads::new(8, 8));
+        let mut newcomers = ConnectionPlacer::new(Loads::new(8, 8));
         assert_eq!(counts(&mut newcomers, 10_000, 2 * TLS_LOGIN)[0], 10_000);
     }
 
     #[test]
     fn a_long_storm_is_soon_forgotten() {
-        let mut newcomers = Newcomers::new(Loads::new(8, 8));
+        let mut newcomers = ConnectionPlacer::new(Loads::new(8, 8));
         counts(&mut newcomers, 50_000, Duration::ZERO);
         let later = Now::ZERO.after(BACKLOG_MAX);
         assert!(newcomers.done_at.iter().all(|done_at| *done_at <= later));

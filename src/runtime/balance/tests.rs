@@ -145,14 +145,14 @@ impl Model {
             for (balance, load) in balances.iter_mut().zip(self.loads()) {
                 let work = length * u32::try_from(load).unwrap() / 1000;
                 USED.set(balance.used + work);
-                balance.rests(Now::ZERO.after(length * (window - 1) + work));
+                balance.record_idle(Now::ZERO.after(length * (window - 1) + work));
                 moves.extend(balance.turn_begins(end, self));
             }
             for (id, to) in moves {
                 let client = &mut self.clients[id.slot.index()];
                 assert!(!client.is_immovable);
                 client.shard = to.0;
-                balances[to.index()].settles(end);
+                balances[to.index()].postpone_decisions(end);
                 self.moves += 1;
                 self.moved_last = window;
             }
@@ -329,7 +329,7 @@ fn only_lasting_calm_brings_connections_together() {
     let mut balance = Balance::new(ShardId(1), Loads::new(2, 2));
     let mut moves = |window: u32, load: u32| {
         balance.heard(id(0), 1);
-        balance.rests(Now::ZERO.after(WINDOW * (window - 1) + WINDOW * load / 1000));
+        balance.record_idle(Now::ZERO.after(WINDOW * (window - 1) + WINDOW * load / 1000));
         balance.turn_begins(Now::ZERO.after(WINDOW * window), &model)
     };
     for window in 1..EASY_WINDOWS {

@@ -3,8 +3,8 @@
 //! driver does.
 //!
 //! Invariants
-//! - A buffer is either free, or owned by exactly one [`Lent`] plus any `Bytes` created from it
-//!   with [`Buffers::share`]. It becomes free when all of them are gone.
+//! - A buffer is either free, or owned by exactly one [`ReceiveBuffer`] plus any `Bytes` created
+//!   from it with [`Buffers::share`]. It becomes free when all of them are gone.
 //! - The memory lives for as long as the kernel may write to it. Once any receive has referenced
 //!   it, that means until the process exits, because the kernel tears down a ring asynchronously,
 //!   some time after its descriptor is closed. A shard keeps its ring until then anyway.
@@ -47,7 +47,7 @@ pub(crate) struct Buffers {
     /// Whether a receive has referenced the buffers. Received bytes may then be shared, and outlive
     /// this value.
     is_named: bool,
-    /// For each buffer whose [`Lent`] still exists, its shared bytes, if any.
+    /// For each buffer whose [`ReceiveBuffer`] still exists, its shared bytes, if any.
     shared: [Option<Bytes>; BUFFERS as usize],
     free: FreedBuffers,
 }
@@ -85,14 +85,14 @@ impl Drop for SharedBuffer {
 
 /// A buffer that holds received bytes.
 #[derive(Debug)]
-pub(crate) struct Lent {
+pub(crate) struct ReceiveBuffer {
     id: u16,
     /// The offset of the unconsumed bytes. `len` is their length.
     start: usize,
     len: usize,
 }
 
-impl Lent {
+impl ReceiveBuffer {
     /// Consumes the first `count` bytes. Returns whether any remain.
     pub(crate) fn skip(&mut self, count: usize) -> bool {
         assert!(count <= self.len, "no more is taken than there is");
@@ -155,7 +155,7 @@ impl Buffers {
     pub(super) fn fill(
         &mut self,
         receive: impl FnOnce(&mut [u8]) -> Result<usize, Errno>,
-    ) -> Result<Option<Lent>, Errno> {
+    ) -> Result<Option<ReceiveBuffer>, Errno> {
         let free = self.unregistered.as_mut().and_then(Vec::pop);
         let id = free.ok_or(Errno::NOBUFS)?;
         self.is_named = true;
@@ -170,17 +170,17 @@ impl Buffers {
     }
 
     /// Takes ownership of the buffer that a completion refers to.
-    pub(crate) fn lend(&self, id: u16, len: usize) -> Lent {
+    pub(crate) fn lend(&self, id: u16, len: usize) -> ReceiveBuffer {
         assert!(
             id < BUFFERS && len <= BUFFER_BYTES as usize,
             "the kernel names one of its buffers"
         );
-        Lent { id, start: 0, len }
+        ReceiveBuffer { id, start: 0, len }
     }
 
     /// The received bytes.
     #[inline]
-    pub(crate) fn bytes(&self, lent: &Lent) -> &[u8] {
+    pub(crate) fn bytes(&self, lent: &ReceiveBuffer) -> &[u8] {
         // SAFETY: `lent` is inside the allocation (`lend` and `skip` check it). The kernel has
         // written it, and does not touch it before `give_back`, which consumes `lent`.
         unsafe {
@@ -194,7 +194,7 @@ impl Buffers {
 
     /// The received bytes, for decryption in place.
     #[inline]
-    pub(crate) fn bytes_mut(&mut self, lent: &mut Lent) -> &mut [u8] {
+    pub(crate) fn bytes_mut(&mut self, lent: &mut ReceiveBuffer) -> &mut [u8] {
         assert!(
             self.shared[usize::from(lent.id)].is_none(),
             "shared bytes do not change"
@@ -211,8 +211,8 @@ impl Buffers {
     }
 
     /// The received bytes in shared ownership.
-    pub(crate) fn share(&mut self, lent: &Lent) -> Bytes {
-        let Lent { id, .. } = *lent;
+    pub(crate) fn share(&mut self, lent: &ReceiveBuffer) -> Bytes {
+        let ReceiveBuffer { id, .. } = *lent;
         if let Some(shared) = &self.shared[usize::from(id)] {
             return shared.clone();
         }
@@ -228,7 +228,7 @@ impl Buffers {
     }
 
     /// Releases a buffer. If its bytes are shared, it is reused only after the last owner is gone.
-    pub(crate) fn give_back(&mut self, lent: Lent) {
+    pub(crate) fn give_back(&mut self, lent: ReceiveBuffer) {
         if self.shared[usize::from(lent.id)].take().is_none() {
             self.offer(lent.id);
         }
@@ -236,7 +236,7 @@ impl Buffers {
 
     /// Returns shared buffers that no longer have an owner to the pool.
     #[inline]
-    pub(crate) fn take_back_shared(&mut self) {
+    pub(crate) fn reclaim_shared(&mut self) {
         if self.free.load(Ordering::Relaxed) == 0 {
             return;
         }
@@ -325,11 +325,11 @@ mod tests {
         assert_eq!((first.len(), second.as_ptr()), (100, first.as_ptr()));
         drop(first);
         buffers.give_back(lent);
-        buffers.take_back_shared();
+        buffers.reclaim_shared();
         assert_eq!(buffers.tail, offered, "one owner is left");
         drop(second);
-        buffers.take_back_shared();
-        buffers.take_back_shared();
+        buffers.reclaim_shared();
+        buffers.reclaim_shared();
         assert_eq!(buffers.tail, offered + 1);
         let lent = buffers.lend(3, 100);
         buffers.give_back(lent);

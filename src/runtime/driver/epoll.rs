@@ -33,7 +33,7 @@ const FOUND_MAX: usize = 1024;
 const ACCEPTED_MAX: usize = 128;
 /// Maximum number of buffers that one connection fills per turn. With more, the data would be
 /// evicted from the CPU cache before it is read.
-const BUFFERS_A_TURN: usize = 4;
+const BUFFERS_PER_TURN: usize = 4;
 /// `epoll_wait` counts in milliseconds. Shorter waits go through `ppoll`.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 /// Maximum timeout, chosen so that any kernel supports it.
@@ -228,7 +228,7 @@ impl Epoll {
     pub(super) fn watch_writable(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
         self.watch(socket, id);
         if let Some(watched) = watched(&mut self.connections, id) {
-            watched.want_room(true, &self.epoll, &mut self.done);
+            watched.set_write_interest(true, &self.epoll, &mut self.done);
         }
     }
 
@@ -301,7 +301,7 @@ impl Epoll {
         watched.queue_if_ready(&mut self.ready);
         if watched.wants_room && flags.intersects(FAILED | EventFlags::OUT) {
             self.done.push(Event::Writable { id: watched.id });
-            watched.want_room(false, &self.epoll, &mut self.done);
+            watched.set_write_interest(false, &self.epoll, &mut self.done);
         }
     }
 
@@ -337,7 +337,7 @@ impl Watched {
     }
 
     fn receive_some(&mut self, buffers: &mut Buffers, events: &mut Vec<Event>) {
-        for _ in 0..BUFFERS_A_TURN {
+        for _ in 0..BUFFERS_PER_TURN {
             if !self.is_ready() {
                 return;
             }
@@ -369,7 +369,7 @@ impl Watched {
     /// Enables or disables `EPOLLOUT`. It is only enabled while needed, because a Unix socket would
     /// report every read by its peer. The modification makes epoll recheck the socket, so existing
     /// space is reported too.
-    fn want_room(&mut self, is_wanted: bool, epoll: &OwnedFd, done: &mut Vec<Event>) {
+    fn set_write_interest(&mut self, is_wanted: bool, epoll: &OwnedFd, done: &mut Vec<Event>) {
         self.wants_room = is_wanted;
         let mut flags = RECEIVING;
         flags.set(EventFlags::OUT, is_wanted);

@@ -1,6 +1,6 @@
 //! The events that a driver reports. *Hot path.*
 
-use super::buffers::Lent;
+use super::buffers::ReceiveBuffer;
 use rustix::io::Errno;
 use std::os::fd::OwnedFd;
 use trunkline_base::ids::ConnectionId;
@@ -17,7 +17,7 @@ pub(crate) enum Event {
     /// Bytes were received. With `is_last`, the receive has ended and must be rearmed.
     Received {
         id: ConnectionId,
-        bytes: Lent,
+        bytes: ReceiveBuffer,
         is_last: bool,
     },
     /// A receive ended without bytes, at the end of the stream or with an error.

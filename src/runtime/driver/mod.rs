@@ -18,7 +18,7 @@ mod epoll;
 mod event;
 pub(super) mod ring;
 
-use buffers::{Buffers, Lent};
+use buffers::{Buffers, ReceiveBuffer};
 use bytes::Bytes;
 use epoll::Epoll;
 pub(super) use event::Event;
@@ -82,9 +82,9 @@ impl Driver {
     }
 
     /// Whether [`Driver::look`] can detect new work. If not, only [`Driver::sleep`] can.
-    pub(super) fn can_look(&self) -> bool {
+    pub(super) fn can_poll(&self) -> bool {
         match &self.kernel {
-            Kernel::Ring(ring) => !ring.is_blind(),
+            Kernel::Ring(ring) => !ring.needs_syscall_to_poll(),
             Kernel::Epoll(_) => true,
         }
     }
@@ -235,27 +235,27 @@ impl Driver {
     }
 
     #[inline]
-    pub(super) fn bytes(&self, lent: &Lent) -> &[u8] {
+    pub(super) fn bytes(&self, lent: &ReceiveBuffer) -> &[u8] {
         self.buffers.bytes(lent)
     }
 
     #[inline]
-    pub(super) fn bytes_mut(&mut self, lent: &mut Lent) -> &mut [u8] {
+    pub(super) fn bytes_mut(&mut self, lent: &mut ReceiveBuffer) -> &mut [u8] {
         self.buffers.bytes_mut(lent)
     }
 
     /// The received bytes in shared ownership.
-    pub(super) fn share(&mut self, lent: &Lent) -> Bytes {
+    pub(super) fn share(&mut self, lent: &ReceiveBuffer) -> Bytes {
         self.buffers.share(lent)
     }
 
     /// Returns shared buffers that no longer have an owner to the pool.
     #[inline]
-    pub(super) fn take_back_shared(&mut self) {
-        self.buffers.take_back_shared();
+    pub(super) fn reclaim_shared(&mut self) {
+        self.buffers.reclaim_shared();
     }
 
-    pub(super) fn give_back(&mut self, lent: Lent) {
+    pub(super) fn give_back(&mut self, lent: ReceiveBuffer) {
         self.buffers.give_back(lent);
     }
 }

@@ -42,7 +42,7 @@ fn events_within(driver: &mut Driver, turns: usize) -> Vec<Event> {
 
 /// Collects a receive's bytes until it ends, and the reason that it ended. The buffers are not
 /// released.
-fn receive_to_end(driver: &mut Driver) -> (Vec<Lent>, Vec<u8>, Option<Errno>) {
+fn receive_to_end(driver: &mut Driver) -> (Vec<ReceiveBuffer>, Vec<u8>, Option<Errno>) {
     let mut lent = Vec::new();
     let mut all = Vec::new();
     loop {

@@ -94,7 +94,7 @@ impl ShardIo {
             let pending = self.shard.pending(id);
             // Part of the connection's output may still be on another shard.
             let is_arriving = self.socket(id).is_arriving && !self.is_stopping;
-            let owes = is_arriving || pending > 0 || self.owes_goodbye(id);
+            let owes = is_arriving || pending > 0 || self.has_unsent_close_frames(id);
             let socket = socket_of(&mut self.sockets, id);
             let is_draining = !self.is_stopping && socket.is_draining(self.now);
             // A stopping server does not wait for slow connections, even if they make progress.
@@ -134,7 +134,7 @@ impl ShardIo {
     /// Has the stages send their closing frames, now that the session has nothing left to send.
     /// Returns whether those are still unsent.
     #[inline]
-    fn owes_goodbye(&mut self, id: ConnectionId) -> bool {
+    fn has_unsent_close_frames(&mut self, id: ConnectionId) -> bool {
         let socket = socket_of(&mut self.sockets, id);
         socket.transport.stages.is_some() && self.say_goodbye(id)
     }

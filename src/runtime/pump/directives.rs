@@ -48,7 +48,7 @@ impl Mailbox {
 
 impl Pump {
     /// Handles pending directives. Returns whether there were any.
-    pub(super) fn follow_directives(&mut self) -> bool {
+    pub(super) fn handle_directives(&mut self) -> bool {
         let id = self.io.id();
         if !self.mailbox.has_more && !self.io.bells.has_mail(id) {
             return false;

@@ -109,7 +109,7 @@ impl ShardIo {
             .tell_refused_at
             .is_some_and(|at| at <= self.now)
         {
-            self.tell_refused();
+            self.log_throttled();
         }
         let began = self.clock.now();
         // The last bytes of a handshake may carry messages, which must wait while the lanes are
@@ -169,7 +169,7 @@ impl ShardIo {
             let due = Reverse((deadline, id.slot, id.reuse));
             self.handshakes.deadlines.push(due);
         }
-        if stages.owe_bytes() {
+        if stages.has_pending_output() {
             self.stages_to_send.push(id);
         }
         step
@@ -282,7 +282,7 @@ impl ShardIo {
         self.shard.refuse(id, reason, cause);
     }
 
-    fn tell_refused(&mut self) {
+    fn log_throttled(&mut self) {
         self.handshakes.tell_refused_at = None;
         let policies = self.handshakes.policies.iter();
         let refused: u64 = policies

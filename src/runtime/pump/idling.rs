@@ -33,17 +33,17 @@ impl Pump {
         }
         let now = self.io.clock.now();
         if let Some(balance) = &mut self.io.balance {
-            balance.rests(now);
+            balance.record_idle(now);
         }
         if let Some(at_most) = self.linger_time() {
-            self.io.pulse.rests(now);
+            self.io.pulse.record_idle(now);
             self.io.pulse.lingers += 1;
             return self.io.driver.linger(LINGER_ARRIVALS, at_most);
         }
         if has_more {
             return Ok(());
         }
-        self.io.pulse.rests(now);
+        self.io.pulse.record_idle(now);
         if self.spin() { Ok(()) } else { self.sleep() }
     }
 
@@ -63,7 +63,7 @@ impl Pump {
     /// waiting for.
     fn spin(&mut self) -> bool {
         let is_stream = std::mem::take(&mut self.io.moved) > STREAM_BYTES;
-        if is_stream || !self.io.driver.can_look() {
+        if is_stream || !self.io.driver.can_poll() {
             return false;
         }
         let spun = self.idle.spin(self.io.clock, || {
@@ -81,13 +81,15 @@ impl Pump {
         let mut slept_at = self.io.clock.now();
         let has_grown = self
             .growth
-            .falls_asleep(slept_at, self.io.shard.table_entries());
-        if self.trimming.falls_asleep(slept_at, self.store.is_some()) || has_grown {
+            .before_sleep(slept_at, self.io.shard.table_entries());
+        if self.trimming.before_sleep(slept_at, self.store.is_some()) || has_grown {
             trim();
             slept_at = self.io.clock.now();
         }
         self.io.pulse.parks += 1;
-        self.io.bells.fall_asleep(id, self.io.shard.is_unused());
+        self.io
+            .bells
+            .prepare_to_sleep(id, self.io.shard.is_unused());
         if !self.io.has_arrivals() {
             let at_most = self.wake_at().map(|at| at.since(slept_at));
             let at_most = at_most.into_iter().chain(self.trimming.sleep_max()).min();
@@ -126,7 +128,7 @@ impl Pump {
 impl ShardIo {
     /// Whether another turn should follow immediately.
     #[inline]
-    pub(super) fn has_news(&mut self) -> bool {
+    pub(super) fn has_pending_input(&mut self) -> bool {
         self.has_arrivals() || self.shard.deadline().is_some_and(|at| at <= self.now)
     }
 

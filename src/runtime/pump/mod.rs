@@ -64,13 +64,13 @@ use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::wire::listener::ListenerId;
 use trunkline_routing::auth::{Check, CheckResult, Finding};
-use trunkline_routing::links::LinkNews;
+use trunkline_routing::links::LinkEvent;
 use trunkline_shards::shard::{Effect, Shard};
 
 /// Maximum number of accepted connections started per turn.
 const NEWCOMERS_MAX: usize = 32;
 /// Minimum interval between warnings that the kernel has no memory for I/O.
-const REFUSAL_TOLD_EVERY: Duration = Duration::from_secs(60);
+const SUBMIT_REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The event loop that drives one shard.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ pub(super) struct Pump {
     logger: Logger,
     passwords: PasswordWorkers,
     lookup_jobs: tokio::sync::mpsc::Sender<LookupJob>,
-    link_news: UnboundedSender<(ClientNumber, LinkNews)>,
+    link_news: UnboundedSender<(ClientNumber, LinkEvent)>,
     store: Option<Store>,
     account_changes: AccountChanges,
     history: tokio::sync::mpsc::Sender<Box<trunkline_jetstream::history::Event>>,
@@ -159,7 +159,7 @@ impl Pump {
     /// # Errors
     /// If the driver fails.
     pub(super) fn run(&mut self) -> io::Result<()> {
-        self.io.listen_to_bell();
+        self.io.arm_doorbell();
         // Let streams announce their subjects before any shard has a client.
         self.turn()?;
         while (self.io.shard.has_chores() || !self.io.shard.may_send()) && !self.io.is_stopping {
@@ -197,14 +197,14 @@ impl Pump {
         if let Some(ring) = source.and_then(|it| it.later_ring(self.io.id())) {
             assert!(self.io.sockets.are_all_closed(), "epoll has a socket");
             self.io.driver = ring;
-            self.io.listen_to_bell();
+            self.io.arm_doorbell();
         }
     }
 
     fn is_over(&self) -> bool {
         let has_left = self.newcomers.is_empty() && self.io.sockets.are_all_closed();
         // Streams may still have messages that wait for the disk.
-        self.io.is_stopping && has_left && !self.io.shard.has_files_out()
+        self.io.is_stopping && has_left && !self.io.shard.has_file_io_in_flight()
     }
 
     /// Runs one turn. Returns whether another should follow immediately.
@@ -225,8 +225,8 @@ impl Pump {
 
         // Ingest: pass received bytes to their sessions.
         self.io.shard.grant(CHORE_STEPS);
-        let mut busy = self.follow_directives();
-        busy |= self.begin_newcomers();
+        let mut busy = self.handle_directives();
+        busy |= self.start_accepted_connections();
         has_heard |= self.io.ingest();
 
         // Timers, then chores, then handshakes, which cost the most.
@@ -257,7 +257,7 @@ impl Pump {
 
         self.write_log();
         self.send_owed_reports();
-        let has_more = busy || self.has_more_work() || has_heard && self.io.has_news();
+        let has_more = busy || self.has_more_work() || has_heard && self.io.has_pending_input();
         self.io.pulse.turn_ends(began, has_heard || has_more);
         Ok(has_more)
     }
@@ -281,18 +281,18 @@ impl Pump {
         let mut events = std::mem::take(&mut self.events);
         self.io.driver.reap(&mut events)?;
         if self.io.driver.refusal().is_some() {
-            self.tell_refusal();
+            self.log_submit_rejection();
         }
         let busy = !events.is_empty() || self.io.shard.has_arrivals();
-        self.io.put_off_late(&mut events);
+        self.io.defer_late_events(&mut events);
         for event in events.drain(..) {
             match event {
                 Event::Received { id, bytes, is_last } => self.io.received(id, bytes, is_last),
                 Event::ReceiveEnded { id, error } => self.io.received_nothing(id, error),
                 Event::Sent { id, result } => self.io.sent(id, result),
                 Event::Writable { id } => self.io.send_rest(id),
-                Event::Written { result } => self.ring_has_written(result),
-                Event::Rung { is_last: true } => self.io.listen_to_bell(),
+                Event::Written { result } => self.handle_ring_write(result),
+                Event::Rung { is_last: true } => self.io.arm_doorbell(),
                 Event::Rung { is_last: false } => {}
                 Event::Accepted {
                     listener,
@@ -321,7 +321,7 @@ impl Pump {
     }
 
     /// Starts a bounded number of accepted connections. Returns whether there were any.
-    fn begin_newcomers(&mut self) -> bool {
+    fn start_accepted_connections(&mut self) -> bool {
         let some = self.newcomers.len().min(NEWCOMERS_MAX);
         for arrival in self.newcomers.drain(..some) {
             self.io.adopt(arrival);
@@ -445,9 +445,9 @@ impl Pump {
 
     /// Logs, with rate limiting, that the kernel rejects submissions.
     #[cold]
-    fn tell_refusal(&mut self) {
+    fn log_submit_rejection(&mut self) {
         let now = self.io.now;
-        let is_news = |at: Now| now.since(at) >= REFUSAL_TOLD_EVERY;
+        let is_news = |at: Now| now.since(at) >= SUBMIT_REJECTION_LOG_INTERVAL;
         if let Some(why) = self.io.driver.refusal()
             && self.refusal_told_at.is_none_or(is_news)
         {

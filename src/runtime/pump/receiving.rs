@@ -11,13 +11,15 @@
 
 use super::shard_io::{ShardIo, socket_of};
 use crate::driver::Driver;
-use crate::driver::buffers::{BUFFERS, Lent};
+use crate::driver::buffers::{BUFFERS, ReceiveBuffer};
 use crate::inbox::{Kept, Part, Received, SocketEnd};
 use crate::socket::Socket;
 use rustix::io::Errno;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_base::ids::ConnectionId;
-use trunkline_base::limits::{HELPING_STEPS, INGEST_STEPS, LONG_HELPING_STEPS, SHARED_TAIL_BYTES};
+use trunkline_base::limits::{
+    INGEST_STEPS, LONG_TIME_SLICE_STEPS, SHARED_TAIL_BYTES, TIME_SLICE_STEPS,
+};
 use trunkline_base::log::Level;
 use trunkline_protocols::wire::stages::{Intake, Reader, StreamEnd};
 use trunkline_shards::session::close::CloseReason;
@@ -37,7 +39,7 @@ const SHORT_READ_BYTES: u16 = 16 * 1024;
 impl ShardIo {
     /// Queues bytes that the kernel received. They are processed after the lanes are drained.
     #[inline]
-    pub(super) fn received(&mut self, id: ConnectionId, bytes: Lent, is_last: bool) {
+    pub(super) fn received(&mut self, id: ConnectionId, bytes: ReceiveBuffer, is_last: bool) {
         let len = self.driver.bytes(&bytes).len();
         self.activity.heard(id, len);
         if let Some(balance) = &mut self.balance {
@@ -51,7 +53,7 @@ impl ShardIo {
         if socket.has_reader() {
             self.pulse.reads += 1;
             self.moved += len;
-            let part = Part::Received(Received::Lent(bytes));
+            let part = Part::Received(Received::ReceiveBuffer(bytes));
             self.inbox.add(id, &mut socket.waiting, part);
         } else {
             self.driver.give_back(bytes);
@@ -86,14 +88,14 @@ impl ShardIo {
                 break;
             };
             busy = true;
-            if self.inbox.puts_off(id, || is_known(&self.shard, id)) {
+            if self.inbox.defers_login(id, || is_known(&self.shard, id)) {
                 continue;
             }
-            self.shard.grant(HELPING_STEPS);
+            self.shard.grant(TIME_SLICE_STEPS);
             self.ingest_from(id);
-            let share = self.shard.budget().used_of(HELPING_STEPS);
-            if share >= u64::from(LONG_HELPING_STEPS) {
-                self.inbox.note_long_share();
+            let share = self.shard.budget().used_of(TIME_SLICE_STEPS);
+            if share >= u64::from(LONG_TIME_SLICE_STEPS) {
+                self.inbox.record_long_share();
             }
             used += share;
         }
@@ -115,7 +117,7 @@ impl ShardIo {
             let has_stages = socket.transport.stages.is_some();
             match part {
                 Part::Received(received) if has_stages => self.read_staged(id, received),
-                Part::Received(Received::Lent(mut lent)) => {
+                Part::Received(Received::ReceiveBuffer(mut lent)) => {
                     let may_be_large = self.driver.bytes(&lent).len() >= SHARED_TAIL_BYTES;
                     if may_be_large {
                         let buffer = self.driver.share(&lent);
@@ -126,7 +128,7 @@ impl ShardIo {
                         self.shard.set_receive_buffer(None);
                     }
                     if lent.skip(taken) {
-                        self.put_back(id, Part::Received(Received::Lent(lent)));
+                        self.put_back(id, Part::Received(Received::ReceiveBuffer(lent)));
                     } else {
                         self.driver.give_back(lent);
                     }
@@ -159,7 +161,7 @@ impl ShardIo {
     /// Passes received bytes through their connection's stages.
     fn read_staged(&mut self, id: ConnectionId, mut received: Received) {
         let bytes = match &mut received {
-            Received::Lent(lent) => self.driver.bytes_mut(lent),
+            Received::ReceiveBuffer(lent) => self.driver.bytes_mut(lent),
             Received::Copied(kept) => kept.rest_mut(),
         };
         let socket = socket_of(&mut self.sockets, id);
@@ -177,7 +179,7 @@ impl ShardIo {
             id,
         };
         let intake = stages.open(bytes, &mut self.codec, &mut session);
-        if stages.owe_bytes() {
+        if stages.has_pending_output() {
             self.stages_to_send.push(id);
         }
         if received.skip(intake.taken) {
@@ -199,7 +201,7 @@ impl ShardIo {
             id,
         };
         let intake = stages.open_decrypted(kept.rest_mut(), &mut self.codec, &mut session);
-        if stages.owe_bytes() {
+        if stages.has_pending_output() {
             self.stages_to_send.push(id);
         }
         if kept.skip(intake.taken) {
@@ -286,7 +288,7 @@ impl ShardIo {
             && let Some(part) = socket.waiting.next(&mut self.inbox)
         {
             match part {
-                Part::Received(Received::Lent(lent)) => self.driver.give_back(lent),
+                Part::Received(Received::ReceiveBuffer(lent)) => self.driver.give_back(lent),
                 Part::SocketEnded(end) => socket.end(end),
                 Part::Received(Received::Copied(_))
                 | Part::Opened(_)
@@ -322,7 +324,7 @@ impl ShardIo {
 
     /// Arms as many receives as there are free buffers. Any more would fail.
     pub(super) fn rearm_receives(&mut self) {
-        self.driver.take_back_shared();
+        self.driver.reclaim_shared();
         if !self.late.is_empty() {
             // Deferred events hold buffers too, so the free count would be wrong.
             return;
@@ -394,7 +396,7 @@ impl ShardIo {
 
 /// Returns the receive buffer to the kernel, if the bytes are still in one.
 fn give_back(received: Received, driver: &mut Driver) {
-    if let Received::Lent(lent) = received {
+    if let Received::ReceiveBuffer(lent) = received {
         driver.give_back(lent);
     }
 }

@@ -125,7 +125,7 @@ impl ShardIo {
             self.shard.take_batch(id)
         };
         let Some(mut batch) = batch else {
-            if stages.owe_bytes() {
+            if stages.has_pending_output() {
                 let bytes = stages.take_outgoing();
                 self.send_load(id, Load::Staged { bytes, batch: None }, may_defer);
             }

@@ -14,7 +14,7 @@ use crate::driver::buffers::BUFFERS;
 use crate::driver::{Driver, Event};
 use crate::idle::Activity;
 use crate::inbox::Inbox;
-use crate::pulse::Pulse;
+use crate::pulse::PumpStats;
 use crate::socket::{Socket, Sockets, Transport};
 use std::sync::Arc;
 use trunkline_base::clock::{Now, WallClock};
@@ -51,7 +51,7 @@ pub(super) struct ShardIo {
     /// Shared by all WebSocket connections.
     pub(super) codec: Codec,
     pub(super) closing: Closing,
-    pub(super) pulse: Pulse,
+    pub(super) pulse: PumpStats,
     pub(super) activity: Activity,
     /// Set with `placement: pack`.
     pub(super) balance: Option<Balance>,
@@ -86,7 +86,7 @@ impl ShardIo {
             staging: Staging::default(),
             codec: Codec::default(),
             closing: Closing::default(),
-            pulse: Pulse::default(),
+            pulse: PumpStats::default(),
             activity: Activity::default(),
             balance: loads.map(|loads| Balance::new(id, loads)),
             moved: 0,
@@ -116,7 +116,7 @@ impl ShardIo {
     }
 
     /// Registers the shard's doorbell with the driver.
-    pub(super) fn listen_to_bell(&mut self) {
+    pub(super) fn arm_doorbell(&mut self) {
         self.driver.listen(self.bells.eventfd(self.id()));
     }
 
@@ -161,8 +161,8 @@ impl ShardIo {
 
     /// Defers input from peers until an unfinished drain completes, because it is later than that
     /// drain's parcels.
-    pub(super) fn put_off_late(&mut self, events: &mut Vec<Event>) {
-        if self.shard.puts_off_bytes() {
+    pub(super) fn defer_late_events(&mut self, events: &mut Vec<Event>) {
+        if self.shard.defers_input() {
             self.late.extend(events.extract_if(.., Event::is_of_peer));
         } else if !self.late.is_empty() {
             self.late.append(events);
@@ -187,7 +187,7 @@ impl ShardIo {
         let can_send = self.shard.has_output() || has_staged;
         let has_output = can_send && self.shard.may_send() || self.shard.has_effects();
         // No need to poll for an owed parcel, because it rings the doorbell when it arrives.
-        let has_late = !self.late.is_empty() && !self.shard.puts_off_bytes();
+        let has_late = !self.late.is_empty() && !self.shard.defers_input();
         let is_draining = self.shard.is_draining() || has_late;
         // Receives that this turn left unarmed cannot wake the shard, so another turn must arm
         // them.
@@ -226,7 +226,7 @@ impl ShardIo {
             (true, true) => self.shard.admit(number, origin, kind),
             (false, _) => {
                 let greeting = policy.refusal_greeting();
-                self.shard.turn_away(number, origin, kind, greeting)
+                self.shard.reject_over_limit(number, origin, kind, greeting)
             }
         };
         let mut transport = Transport::new(socket);

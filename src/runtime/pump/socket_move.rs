@@ -83,7 +83,7 @@ impl Moving {
     pub(super) fn relieve(&mut self, io: &mut ShardIo, moves: Vec<(ConnectionId, ShardId)>) {
         let mut left = MOVED_SUBSCRIPTIONS_MAX;
         for (id, to) in moves {
-            if let Ok(weight) = io.shard.weigh_move(id, to)
+            if let Ok(weight) = io.shard.move_cost(id, to)
                 && weight <= left
             {
                 left -= weight;
@@ -177,7 +177,7 @@ impl Moving {
                 unread.enter(&mut io.inbox);
                 socket.waiting = unread;
                 if let Some(balance) = &mut io.balance {
-                    balance.settles(io.now);
+                    balance.postpone_decisions(io.now);
                 }
                 if socket.stages_owe_bytes() {
                     io.stages_to_send.push(id);

@@ -39,7 +39,7 @@ impl Pump {
 
     pub(super) fn begin_chore(&mut self, id: ChoreId, chore: Chore) {
         existing(&mut self.store).wal.begin_chore(id, chore);
-        self.show_wal();
+        self.publish_wal_stats();
     }
 
     /// Writes a WAL batch through the ring, or on a worker thread.
@@ -73,7 +73,7 @@ impl Pump {
     }
 
     /// Handles the completion of a write through the ring.
-    pub(super) fn ring_has_written(&mut self, result: Result<usize, Errno>) {
+    pub(super) fn handle_ring_write(&mut self, result: Result<usize, Errno>) {
         let write = self.io.driver.ring().and_then(|ring| ring.take_write());
         let write = write.expect("the ring keeps a batch until its write has completed");
         if result == Ok(write.bytes().len()) {
@@ -98,7 +98,7 @@ impl Pump {
             Done::Chore(done) => {
                 let (id, result) = existing(&mut self.store).wal.chore_done(done);
                 self.io.shard.wal_chore_done(id, result);
-                self.show_wal();
+                self.publish_wal_stats();
             }
         }
     }
@@ -108,14 +108,14 @@ impl Pump {
             .wal
             .end(&write, result.is_ok(), self.io.now);
         self.io.shard.wal_written(write, result);
-        self.show_wal();
+        self.publish_wal_stats();
     }
 
-    fn show_wal(&mut self) {
+    fn publish_wal_stats(&mut self) {
         if let Some(room) = existing(&mut self.store).wal.disk_room() {
             self.io.shard.set_wal_disk_room(room);
         }
-        let figures = self.io.shard.wal_figures();
+        let figures = self.io.shard.wal_stats();
         let fault = self.io.shard.wal_fault();
         existing(&mut self.store).wal.show(figures, fault);
     }

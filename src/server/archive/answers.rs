@@ -48,7 +48,7 @@ pub(super) struct Folder {
 /// An error response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Refusal {
+pub(super) struct ErrorResponse {
     #[serde(skip)]
     status: u16,
     code: String,
@@ -56,7 +56,7 @@ pub(super) struct Refusal {
 
 /// The class of an error, according to S3's list of error codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Meaning {
+pub(super) enum ErrorClass {
     /// Transient: a retry may succeed.
     Passing,
     Missing,
@@ -97,13 +97,13 @@ impl Object {
     }
 }
 
-impl Refusal {
-    pub(super) fn read(status: u16, body: &[u8]) -> Refusal {
-        let own: Refusal =
+impl ErrorResponse {
+    pub(super) fn read(status: u16, body: &[u8]) -> ErrorResponse {
+        let own: ErrorResponse =
             quick_xml::de::from_str(&String::from_utf8_lossy(body)).unwrap_or_default();
         let code = own.code.chars();
         let code = code.filter(|it| it.is_ascii_alphanumeric() || *it == '.');
-        Refusal {
+        ErrorResponse {
             status,
             code: code.take(64).collect(),
         }
@@ -114,16 +114,16 @@ impl Refusal {
         matches!(self.status, 405 | 501)
     }
 
-    pub(super) fn meaning(&self) -> Meaning {
+    pub(super) fn meaning(&self) -> ErrorClass {
         match (self.status, &*self.code) {
-            (_, "NoSuchKey" | "NoSuchVersion") => Meaning::Missing,
+            (_, "NoSuchKey" | "NoSuchVersion") => ErrorClass::Missing,
             (_, "RequestTimeout" | "IncompleteBody" | "BadDigest" | "OperationAborted")
             | (_, "ExpiredToken" | "TokenRefreshRequired")
-            | (_, "KMS.ThrottlingException" | "ThrottlingException") => Meaning::Passing,
-            (501 | 505 | 507, _) => Meaning::Lasting,
+            | (_, "KMS.ThrottlingException" | "ThrottlingException") => ErrorClass::Passing,
+            (501 | 505 | 507, _) => ErrorClass::Lasting,
             // Proxies have their own codes, such as 520 and 524.
-            (408 | 429 | 500..=599, _) => Meaning::Passing,
-            _ => Meaning::Lasting,
+            (408 | 429 | 500..=599, _) => ErrorClass::Passing,
+            _ => ErrorClass::Lasting,
         }
     }
 

@@ -8,13 +8,13 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use trunkline_archive::archiver::Deletions;
 use trunkline_archive::format::keys::random;
-use trunkline_archive::{Census, Error, Host};
+use trunkline_archive::{Error, Host, StreamListing};
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_disk::archive_files::{CLAIM, DELETED, read_line, write_line};
 use trunkline_disk::offline::staging::STORE;
 use trunkline_jetstream::ids::StreamId;
-use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TappedStream};
+use trunkline_log::tap::{Chunk, TapError, TapRequest, TappedStream};
 use trunkline_os::clock::Clock;
 use trunkline_runtime::directive::{Directive, ShardCall};
 use trunkline_runtime::doorbell::Doorbells;
@@ -58,7 +58,7 @@ impl ShardHost {
         self.call(ShardId(0), |shard| shard.coordinator()?.cluster_number())?
     }
 
-    pub(super) fn census(&mut self) -> Census {
+    pub(super) fn census(&mut self) -> StreamListing {
         let time = self.time_of_day();
         let known = self.known_catalog;
         let streams = self.list();
@@ -70,7 +70,7 @@ impl ShardHost {
             let is_settled = new.streams.iter().all(|it| it.created > 0);
             self.known_catalog = is_settled.then_some(new.revision);
         }
-        Census {
+        StreamListing {
             time,
             streams,
             catalog,
@@ -133,7 +133,7 @@ impl ShardHost {
     ) -> Option<T> {
         let (sender, answer) = mpsc::sync_channel(1);
         let call = ShardCall(Box::new(move |shard| drop(sender.send(function(shard)))));
-        self.bells.tell_patiently(shard, Directive::Call(call));
+        self.bells.send_blocking(shard, Directive::Call(call));
         answer.recv().ok()
     }
 
@@ -146,14 +146,14 @@ impl ShardHost {
 }
 
 impl Host for ShardHost {
-    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapRefusal> {
-        let (listed, account) = *self.places.get(&stream).ok_or(TapRefusal::Elsewhere)?;
+    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapError> {
+        let (listed, account) = *self.places.get(&stream).ok_or(TapError::Elsewhere)?;
         let first = self.moved.borrow().get(&stream).copied().unwrap_or(listed);
         for shard in std::iter::once(first).chain(self.shards().filter(|it| *it != first)) {
             match self.call(shard, move |shard| {
                 shard.answer_tap(account, StreamId(stream), request)
             }) {
-                None | Some(Err(TapRefusal::Elsewhere)) => {}
+                None | Some(Err(TapError::Elsewhere)) => {}
                 Some(answer) => {
                     self.moved
                         .borrow_mut()
@@ -162,7 +162,7 @@ impl Host for ShardHost {
                 }
             }
         }
-        Err(TapRefusal::Elsewhere)
+        Err(TapError::Elsewhere)
     }
 
     #[expect(clippy::disallowed_methods, reason = "no shard calls it")]

@@ -165,7 +165,7 @@ impl Driver {
         });
         self.host.known_catalog = None;
         let mut deletions = self.host.saved_deletions();
-        archiver.follow_deletions(&deletions, self.host.now());
+        archiver.restore_deletions(&deletions, self.host.now());
         let mut list_at = Now::ZERO;
         let mut status_at = Now::ZERO;
         let mut stop = None;
@@ -173,13 +173,14 @@ impl Driver {
         let mut is_outdated = false;
         loop {
             let now = self.host.now();
-            let takes_last_list = stop.is_some() && !has_last_list && !archiver.has_jobs_out();
+            let takes_last_list =
+                stop.is_some() && !has_last_list && !archiver.has_jobs_in_flight();
             if list_at <= now || takes_last_list {
                 is_outdated =
                     stop.is_none() && self.host.cluster().is_some_and(|it| Some(it) != cluster);
                 archiver.follow_list(self.host.census(), now);
                 if takes_last_list {
-                    archiver.ask_for_checkpoint();
+                    archiver.request_checkpoint();
                 }
                 status_at = now;
                 list_at = now.after(self.settings.interval);
@@ -194,7 +195,7 @@ impl Driver {
                 .records
                 .drain(..)
                 .for_each(|record| self.logger.log(record));
-            if status_at <= now || !archiver.has_jobs_out() {
+            if status_at <= now || !archiver.has_jobs_in_flight() {
                 let pending = archiver.deletions();
                 if pending != deletions && self.host.save_deletions(&pending).is_ok() {
                     deletions = pending;
@@ -202,10 +203,10 @@ impl Driver {
                 self.publish(&archiver, now);
                 status_at = now.after(STATUS_EVERY);
             }
-            if (is_outdated || has_last_list) && !archiver.has_jobs_out() {
+            if (is_outdated || has_last_list) && !archiver.has_jobs_in_flight() {
                 return stop.map(|sender| (sender, archiver.behind_since().is_none()));
             }
-            if stop.is_some() && !archiver.has_jobs_out() {
+            if stop.is_some() && !archiver.has_jobs_in_flight() {
                 continue;
             }
             let wake = Some(archiver.retry_at())
@@ -227,7 +228,7 @@ impl Driver {
         let started = thread::Builder::new()
             .name("archive-io".to_owned())
             .spawn(move || {
-                scheduler::be_polite(NICENESS);
+                scheduler::lower_priority(NICENESS);
                 for mut job in jobs {
                     job.run(&host);
                     drop(events.send(Event::Done(Box::new(job))));

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every request is confined to the configured prefix.
 
-use super::answers::{Line, Meaning, Object, Page, Refusal};
+use super::answers::{ErrorClass, ErrorResponse, Line, Object, Page};
 use super::signing::{SILENCE_MAX, Signing, agent_for};
 use data_encoding::BASE64;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -85,7 +85,7 @@ struct Call<'a> {
 enum Failure {
     /// No response was received, for the given reason.
     Silent(String),
-    Refused(Refusal),
+    Refused(ErrorResponse),
 }
 
 impl S3Bucket {
@@ -132,9 +132,9 @@ impl S3Bucket {
             target: &query,
             ..Call::default()
         };
-        match self.try_often(&call, self.attempts) {
+        match self.try_with_retries(&call, self.attempts) {
             Err(Failure::Refused(it)) if it.is_unsupported() => return Ok(Versioning::Off),
-            Err(Failure::Refused(it)) if it.meaning() != Meaning::Passing => {
+            Err(Failure::Refused(it)) if it.meaning() != ErrorClass::Passing => {
                 return Ok(Versioning::Denied);
             }
             Err(failure) => return Err(self.error(&call, failure)),
@@ -159,7 +159,7 @@ impl S3Bucket {
     }
 
     fn request(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Error> {
-        self.try_often(call, self.attempts)
+        self.try_with_retries(call, self.attempts)
             .map_err(|failure| self.error(call, failure))
     }
 
@@ -178,12 +178,12 @@ impl S3Bucket {
     }
 
     #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
-    fn try_often(&self, call: &Call<'_>, attempts: u32) -> Result<(u16, Vec<u8>), Failure> {
+    fn try_with_retries(&self, call: &Call<'_>, attempts: u32) -> Result<(u16, Vec<u8>), Failure> {
         let mut attempt = 1;
         loop {
             let clock = Clock::start();
             let failure = match self.try_once(call) {
-                Err(Failure::Refused(it)) if it.meaning() != Meaning::Passing => {
+                Err(Failure::Refused(it)) if it.meaning() != ErrorClass::Passing => {
                     return Err(Failure::Refused(it));
                 }
                 Err(failure) => failure,
@@ -217,7 +217,7 @@ impl S3Bucket {
             Ok((200..300, answer)) => Ok((status, answer)),
             // The range starts past the end of the object.
             Ok((416, _)) => Ok((206, Vec::new())),
-            Ok((_, answer)) => Err(Failure::Refused(Refusal::read(status, &answer))),
+            Ok((_, answer)) => Err(Failure::Refused(ErrorResponse::read(status, &answer))),
             Err(error) => Err(Failure::Silent(format!(
                 "{} gives no answer to a {kind}: {error}",
                 self.url
@@ -241,8 +241,8 @@ impl S3Bucket {
             range,
             ..Call::default()
         };
-        let failure = match self.try_often(&call, self.attempts.max(OBJECT_ATTEMPTS_MIN)) {
-            Err(Failure::Refused(it)) if it.meaning() == Meaning::Missing => {
+        let failure = match self.try_with_retries(&call, self.attempts.max(OBJECT_ATTEMPTS_MIN)) {
+            Err(Failure::Refused(it)) if it.meaning() == ErrorClass::Missing => {
                 return Err(Error::Missing(name.to_owned()));
             }
             Err(failure) => failure,
@@ -487,8 +487,8 @@ impl Bucket for S3Bucket {
             target: name,
             ..Call::default()
         };
-        match self.try_often(&call, self.attempts) {
-            Err(Failure::Refused(it)) if it.meaning() == Meaning::Missing => Ok(()),
+        match self.try_with_retries(&call, self.attempts) {
+            Err(Failure::Refused(it)) if it.meaning() == ErrorClass::Missing => Ok(()),
             result => result
                 .map(drop)
                 .map_err(|failure| self.error(&call, failure)),

@@ -46,7 +46,7 @@ use trunkline_os::clock::unix_seconds;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::{
-    CalloutRequest, Check, CheckResult, LoginFault, Refusal, account_errors,
+    CalloutRequest, Check, CheckResult, LoginFailure, Refusal, account_errors,
 };
 use trunkline_runtime::directive::{Directive, LookupJob};
 use trunkline_runtime::doorbell::Doorbells;
@@ -71,10 +71,10 @@ pub struct Dependencies {
 
 /// The supervisor's handle to the lookup thread, which exits when this is dropped.
 #[derive(Debug)]
-pub struct Lookups(UnboundedSender<Order>);
+pub struct Lookups(UnboundedSender<LookupCommand>);
 
 #[derive(Debug)]
-enum Order {
+enum LookupCommand {
     Fetch(Arc<TokenSource>, Fetch),
     Trust(Vec<Arc<OidcProvider>>),
 }
@@ -123,10 +123,10 @@ impl Lookups {
                 let lookup = Rc::clone(&lookup);
                 let done = done.clone();
                 match order {
-                    Order::Fetch(source, fetch) => {
+                    LookupCommand::Fetch(source, fetch) => {
                         spawn_local(async move { done(lookup.fetch(source, fetch).await) });
                     }
-                    Order::Trust(providers) => lookup.providers.set(&providers),
+                    LookupCommand::Trust(providers) => lookup.providers.set(&providers),
                 }
             }
         })?;
@@ -136,13 +136,13 @@ impl Lookups {
     /// Starts a fetch. The account loader limits how many run at once.
     pub fn fetch(&self, source: &Arc<TokenSource>, fetch: Fetch) {
         // The thread lives as long as `self`.
-        let _ = self.0.send(Order::Fetch(Arc::clone(source), fetch));
+        let _ = self.0.send(LookupCommand::Fetch(Arc::clone(source), fetch));
     }
 
     /// Sets the issuers whose keys are kept cached.
     pub fn trust(&self, issuers: &[OidcIssuer]) {
         let providers = issuers.iter().map(|issuer| Arc::clone(&issuer.provider));
-        let _ = self.0.send(Order::Trust(providers.collect()));
+        let _ = self.0.send(LookupCommand::Trust(providers.collect()));
     }
 }
 
@@ -166,7 +166,7 @@ impl Lookup {
             let lookup = Rc::clone(&self);
             spawn_local(async move {
                 let directive = Directive::Checked(login.connection, lookup.check(check).await);
-                lookup.bells.tell_when_ready(login.shard, directive).await;
+                lookup.bells.send_async(login.shard, directive).await;
             });
         }
     }
@@ -206,7 +206,7 @@ impl Lookup {
         if claimant.strong_count() == 0 {
             return Err(unanswered("The client has gone"));
         }
-        let invalid = |why| Refusal::Token(LoginFault::CalloutInvalid, why);
+        let invalid = |why| Refusal::Token(LoginFailure::CalloutInvalid, why);
         let service = delegation
             .xkey
             .as_deref()
@@ -239,7 +239,7 @@ impl Lookup {
         match exchange.grant(&response, unix_seconds()) {
             Ok(grant) => Ok(Box::new(grant)),
             Err(why) if response.is_empty() || why.starts_with(DENIED) => {
-                Err(Refusal::Token(LoginFault::CalloutDenied, why))
+                Err(Refusal::Token(LoginFailure::CalloutDenied, why))
             }
             Err(why) => Err(invalid(why)),
         }
@@ -306,5 +306,5 @@ impl Lookup {
 }
 
 fn unanswered(why: impl Into<String>) -> Refusal {
-    Refusal::Token(LoginFault::CalloutUnavailable, why.into())
+    Refusal::Token(LoginFailure::CalloutUnavailable, why.into())
 }

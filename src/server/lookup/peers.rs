@@ -59,9 +59,7 @@ impl Lookup {
                 // The request may have timed out.
                 reply: Box::new(move |outcome| drop(sender.send(outcome))),
             };
-            self.bells
-                .tell_when_ready(shard, Directive::Run(request))
-                .await;
+            self.bells.send_async(shard, Directive::Run(request)).await;
             if let Ok(Outcome::Routes(own, left)) = outcome.await {
                 ids.extend(own.into_iter().chain(left).map(|link| link.facts.server_id));
             }

@@ -22,7 +22,7 @@ use trunkline_net::https;
 use trunkline_net::tls_files::ThisMachine;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::tls::acceptor::World;
-use trunkline_routing::auth::{LoginFault, Refusal, TokenCheck};
+use trunkline_routing::auth::{LoginFailure, Refusal, TokenCheck};
 use ureq::Agent;
 
 /// Refresh interval. It bounds how long a withdrawn key is still accepted, as long as the issuer
@@ -139,14 +139,14 @@ impl Providers {
                 verdict = verify(&known);
             }
         }
-        let refused = |why: &str| Refusal::of_oidc(LoginFault::InvalidToken, why);
+        let refused = |why: &str| Refusal::of_oidc(LoginFailure::InvalidToken, why);
         verdict.map_err(|invalid| match (invalid, known.fault) {
             (Invalid::Other(why), _) => refused(&why),
             (Invalid::UnknownKey, None) => refused("no key of its issuer has signed it"),
             (Invalid::UnknownKey, Some(fault)) => {
                 let why = format!("its key is unknown, and {fault}");
                 if fault.starts_with(NOT_FETCHED) {
-                    Refusal::of_oidc(LoginFault::ProviderUnavailable, &why)
+                    Refusal::of_oidc(LoginFailure::ProviderUnavailable, &why)
                 } else {
                     refused(&why)
                 }

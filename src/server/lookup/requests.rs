@@ -18,7 +18,7 @@ use tokio::task::{spawn_local, yield_now};
 use tokio::time::timeout;
 use trunkline_base::ids::AccountId;
 use trunkline_base::secrets::Secrets;
-use trunkline_net::conversation::{Conversation, Heard};
+use trunkline_net::conversation::{ClientEvent, LocalClient};
 use trunkline_runtime::doorbell::Doorbells;
 
 /// Maximum number of pending requests per account. Each holds little more than one `CONNECT`.
@@ -126,22 +126,22 @@ impl Requester {
     ) -> io::Result<()> {
         enum Event {
             Write(Option<Outgoing>),
-            Heard(io::Result<Heard>),
+            ClientEvent(io::Result<ClientEvent>),
         }
-        let mut conversation = Conversation::internal(bells, account).await?;
+        let mut conversation = LocalClient::internal(bells, account).await?;
         conversation
             .subscribe(&[format!("{}.*", self.inbox)])
             .await?;
         loop {
             let write = async { Event::Write(to_write.recv().await) };
-            let heard = async { Event::Heard(conversation.hear().await) };
+            let heard = async { Event::ClientEvent(conversation.hear().await) };
             match timeout(IDLE_MAX, or(write, heard)).await {
                 Ok(Event::Write(Some(one))) => {
-                    conversation.request_later(&one.subject, &one.reply, &one.headers, &one.body);
+                    conversation.queue_request(&one.subject, &one.reply, &one.headers, &one.body);
                     conversation.flush().await?;
                 }
-                Ok(Event::Heard(heard)) => {
-                    if let Heard::Message(message) = heard?
+                Ok(Event::ClientEvent(heard)) => {
+                    if let ClientEvent::Message(message) = heard?
                         && let Some(request) = self.waiting.borrow().get(&message.subject)
                     {
                         // A response is dropped if the request's buffer is full.

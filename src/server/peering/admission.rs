@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::task::{spawn_blocking, spawn_local};
 use trunkline_configuration::config::Cluster;
-use trunkline_routing::auth::{ServerCredentials, judges_servers_alike};
-use trunkline_routing::links::{Dismissal, Family};
+use trunkline_routing::auth::{ServerCredentials, has_same_route_auth};
+use trunkline_routing::links::{Family, LinkCloseReason};
 
 /// The admission rules of each port that the server has.
 pub(super) type Rules = Vec<(Family, Cluster)>;
@@ -42,23 +42,23 @@ impl Shared {
         routes.chain(gateways).collect()
     }
 
-    pub(super) fn judge_links_if_changed(self: &Rc<Self>, before: &Rules) {
+    pub(super) fn recheck_links_if_changed(self: &Rc<Self>, before: &Rules) {
         let rules = self.rules();
         let mut pairs = before.iter().zip(&rules);
-        if pairs.all(|((_, old), (_, new))| judges_servers_alike(old, new)) {
+        if pairs.all(|((_, old), (_, new))| has_same_route_auth(old, new)) {
             return;
         }
         self.rules_number.set(self.rules_number.get() + 1);
         let number = self.judgement_number.get() + 1;
         self.judgement_number.set(number);
         for (family, rules) in rules {
-            spawn_local(Rc::clone(self).judge_links(family, Arc::new(rules), number));
+            spawn_local(Rc::clone(self).recheck_links(family, Arc::new(rules), number));
         }
     }
 
     /// Closes the links whose credentials are no longer valid. Stops if the rules change again,
     /// because another task then takes over.
-    async fn judge_links(self: Rc<Self>, family: Family, rules: Arc<Cluster>, number: u64) {
+    async fn recheck_links(self: Rc<Self>, family: Family, rules: Arc<Cluster>, number: u64) {
         let all = match family {
             Family::Routes => self.membership().borrow().credentials(),
             _ => self.gateways().borrow().credentials(),
@@ -70,9 +70,9 @@ impl Shared {
                 let judged = credentials.clone();
                 let rules = Arc::clone(&rules);
                 let is_admitted = spawn_blocking(move || judged.is_admitted(&rules)).await;
-                (!is_admitted.unwrap_or(false)).then_some(Dismissal::Unauthorized)
+                (!is_admitted.unwrap_or(false)).then_some(LinkCloseReason::Unauthorized)
             } else {
-                Some(Dismissal::Unpinned)
+                Some(LinkCloseReason::Unpinned)
             };
             if self.judgement_number.get() != number {
                 return;

@@ -11,23 +11,23 @@ use trunkline_protocols::wire::tls::{Acceptor, Connector};
 /// The TLS configuration of all links.
 #[derive(Clone, Debug, Default)]
 pub struct Certificates {
-    pub(super) routes: Option<BothEnds>,
-    pub(super) gateways: Option<BothEnds>,
+    pub(super) routes: Option<TlsEndpoints>,
+    pub(super) gateways: Option<TlsEndpoints>,
     /// Connectors for the configured remote gateways, by cluster name.
     pub(super) of_clusters: BTreeMap<String, Arc<Connector>>,
     /// In the order of the leaf node remotes.
-    pub(super) of_remotes: Vec<OfRemote>,
+    pub(super) of_remotes: Vec<RemoteConnectors>,
 }
 
 /// One `tls` block, for both accepting and dialling.
 #[derive(Clone, Debug)]
-pub(super) struct BothEnds {
+pub(super) struct TlsEndpoints {
     pub(super) acceptor: Arc<Acceptor>,
     pub(super) connector: Arc<Connector>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct OfRemote {
+pub(super) struct RemoteConnectors {
     pub(super) hub: Option<Arc<Connector>>,
     pub(super) proxy: Option<Arc<Connector>>,
 }
@@ -116,7 +116,8 @@ impl Certificates {
         warn: &dyn Fn(String),
     ) -> Result<(), String> {
         let count = leafnodes.remotes.len();
-        self.of_remotes.resize_with(count, OfRemote::default);
+        self.of_remotes
+            .resize_with(count, RemoteConnectors::default);
         for (remote, own) in leafnodes.remotes.iter().zip(&mut self.of_remotes) {
             if let Some(tls) = due(remote.tls.as_ref(), is_due) {
                 let hub = connector(tls, remote.urls.iter().map(|url| url.host.as_str()))?;
@@ -138,10 +139,10 @@ fn due<'a>(tls: Option<&'a Tls>, is_due: &dyn Fn(&Tls) -> bool) -> Option<&'a Tl
     tls.filter(|&tls| is_due(tls))
 }
 
-fn both_ends(tls: &Tls, urls: &[RouteUrl], warn: &dyn Fn(String)) -> Result<BothEnds, String> {
+fn both_ends(tls: &Tls, urls: &[RouteUrl], warn: &dyn Fn(String)) -> Result<TlsEndpoints, String> {
     let (acceptor, warnings) = tls_files::load(tls)?;
     warnings.into_iter().for_each(warn);
-    Ok(BothEnds {
+    Ok(TlsEndpoints {
         acceptor,
         connector: connector(tls, hosts(urls))?,
     })

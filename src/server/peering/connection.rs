@@ -17,7 +17,7 @@ use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{Intake, Reader, Stages, StreamEnd};
 use trunkline_protocols::wire::tls::handshake::{Progress, TlsHandshake};
 use trunkline_protocols::wire::tls::peer::PeerCertificate;
-use trunkline_protocols::wire::tls::{Acceptor, Connector, Failure, Secured};
+use trunkline_protocols::wire::tls::{Acceptor, Connector, Failure, TlsInfo};
 use trunkline_protocols::wire::websocket::codec::Codec;
 use trunkline_protocols::wire::websocket::{
     dial::head_len, framing::Framing, upgrade::REQUEST_BYTES_MAX,
@@ -149,7 +149,7 @@ impl Connection {
         mut handshake: TlsHandshake,
         mut outgoing: Vec<u8>,
         what: &str,
-    ) -> Result<Secured, Broken> {
+    ) -> Result<TlsInfo, Broken> {
         let mut incoming = Vec::new();
         let finished = loop {
             match handshake.advance(&mut incoming, &mut outgoing) {
@@ -246,15 +246,15 @@ impl Connection {
 
     /// Waits until the peer sends anything other than an error. The bytes stay buffered for the
     /// shard.
-    pub(super) async fn expect_consent(&mut self) -> Result<(), Broken> {
+    pub(super) async fn expect_no_error(&mut self) -> Result<(), Broken> {
         while self.opened.0.is_empty() {
             self.receive().await?;
         }
-        self.check_refusal().await
+        self.check_peer_error().await
     }
 
     /// Fails if the next buffered operation is an error.
-    pub(super) async fn check_refusal(&mut self) -> Result<(), Broken> {
+    pub(super) async fn check_peer_error(&mut self) -> Result<(), Broken> {
         if self.opened.0.starts_with(b"-") {
             self.peek(|_| ()).await?;
         }

@@ -22,7 +22,7 @@ use trunkline_configuration::config::cluster::{Compression, Login, RouteUrl};
 use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::route::greeting::{RouteConnect, RouteInfo};
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::links::{DUPLICATE_NAME, GatewayDial, Introduction, LinkFacts};
+use trunkline_routing::links::{DUPLICATE_NAME, GatewayDial, Introduction, LinkInfo};
 
 const WHAT: &str = "gateway";
 /// Maximum number of URLs that are dialled concurrently.
@@ -53,7 +53,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
     }
 }
 
-async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFacts, Broken> {
+async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkInfo, Broken> {
     let rules_number = shared.rules_number.get();
     let rules = shared.gateways().borrow().options().admission();
     let tls = shared.tls.borrow().gateways.clone();
@@ -126,7 +126,7 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
         if let Err(Broken::Unwanted(why) | Broken::Refused(why)) = &joined
             && why.starts_with(DUPLICATE_NAME)
         {
-            shared.log_of_stranger(format!("{url} - Gateway {:?}: {why:.320}", dial.name));
+            shared.log_rate_limited(format!("{url} - Gateway {:?}: {why:.320}", dial.name));
         }
         match joined {
             Ok(()) => return,
@@ -175,7 +175,7 @@ async fn join(
         };
         let lines = [connect.line(), own.line()].concat();
         connection.send(&lines).await?;
-        connection.expect_consent().await?;
+        connection.expect_no_error().await?;
         Ok(info)
     };
     let late = |_| Broken::silent(connector.is_some(), "tls");

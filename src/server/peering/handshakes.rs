@@ -26,7 +26,7 @@ use trunkline_protocols::protocol::route::greeting::{PortKind, RouteConnect, Rou
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::tls::peer::PeerCertificate;
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::links::{Dial, DialFailure, Introduction, LinkFacts, Refusal};
+use trunkline_routing::links::{Dial, DialFailure, Introduction, LinkInfo, Refusal};
 
 /// Timeout for connecting to one address.
 pub(super) const CONNECT_WITHIN: Duration = Duration::from_secs(2);
@@ -36,8 +36,8 @@ pub(super) const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 pub(super) const NOT_AUTHORIZED: &str = "Authorization Violation";
 
 /// The kind of link that an accepted connection becomes.
-enum Welcomed {
-    Route(Box<LinkFacts>),
+enum AcceptedLink {
+    Route(Box<LinkInfo>),
     Replicas(Box<replica_link::Agreed>),
 }
 
@@ -56,8 +56,8 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
     let welcomed = welcome(&shared, &mut connection).await;
     let is_expected = matches!(&welcomed, Err(Failure::Broken(broken)) if broken.is_expected());
     let (text, is_told) = match welcomed {
-        Ok(Welcomed::Route(facts)) => return shared.hand_over(connection, *facts),
-        Ok(Welcomed::Replicas(agreed)) => {
+        Ok(AcceptedLink::Route(facts)) => return shared.hand_over(connection, *facts),
+        Ok(AcceptedLink::Replicas(agreed)) => {
             if let Err(broken) = replica_link::hand_over(&shared, connection, *agreed) {
                 shared.log(
                     Level::Debug,
@@ -84,7 +84,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
     }
 }
 
-async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<Welcomed, Failure> {
+async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<AcceptedLink, Failure> {
     let rules_number = shared.rules_number.get();
     let certificate = secure(shared, connection, None).await?;
     let within = shared.membership().borrow().setup().options.auth_timeout();
@@ -113,7 +113,7 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<Welcome
                 credentials,
             };
             let agreed = replica_link::welcome(shared, connection, met, asked, rules_number);
-            return Ok(Welcomed::Replicas(Box::new(agreed.await?)));
+            return Ok(AcceptedLink::Replicas(Box::new(agreed.await?)));
         }
         let compression = agreed_compression(shared, &info, round_trip)?;
         if let Some(s2) = stage_for(compression) {
@@ -132,7 +132,7 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<Welcome
         };
         shared.check_rules(rules_number)?;
         let facts = shared.change(|membership, now| membership.accepted(met, now))?;
-        Ok(Welcomed::Route(Box::new(facts)))
+        Ok(AcceptedLink::Route(Box::new(facts)))
     };
     timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)?
 }
@@ -211,7 +211,7 @@ async fn dial_address(
     shared: &Shared,
     dial: &Dial,
     address: SocketAddr,
-) -> Result<(Connection, LinkFacts), DialFailure> {
+) -> Result<(Connection, LinkInfo), DialFailure> {
     let late = |_| Broken::late();
     let (mut connection, round_trip) = shared.connect_to(address, CONNECT_WITHIN).await?;
     let rules_number = shared.rules_number.get();
@@ -243,7 +243,7 @@ async fn join(
         // The dial has failed, regardless of the peer's response.
         let _ = timeout(
             CONNECT_WITHIN,
-            show_conflict(shared, dial, &info, connection),
+            reveal_name_conflict(shared, dial, &info, connection),
         )
         .await;
     }
@@ -254,7 +254,7 @@ async fn join(
     if let Some(s2) = stage_for(compression) {
         connection.send(&own.line()).await?;
         // A server that rejects the login sends its error uncompressed.
-        connection.expect_consent().await?;
+        connection.expect_no_error().await?;
         connection.compress(s2)?;
         connection.expect_info().await?;
     }
@@ -263,7 +263,7 @@ async fn join(
     connection
         .send(&[&request.line(), reply::PING].concat())
         .await?;
-    connection.expect_consent().await?;
+    connection.expect_no_error().await?;
     Ok(Introduction {
         info,
         address: connection.address,
@@ -278,7 +278,7 @@ async fn join(
 
 /// Sends just enough of the handshake for the dialled server to detect and log the name conflict
 /// itself.
-async fn show_conflict(
+async fn reveal_name_conflict(
     shared: &Shared,
     dial: &Dial,
     theirs: &RouteInfo,
@@ -292,7 +292,7 @@ async fn show_conflict(
         return Ok(());
     }
     connection.send(&lines).await?;
-    connection.expect_consent().await
+    connection.expect_no_error().await
 }
 
 pub(super) fn login(own: &RouteInfo, url: &RouteUrl) -> RouteConnect {

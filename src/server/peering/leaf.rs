@@ -11,7 +11,7 @@
 //!   INFO with permissions ═══════►
 //! ```
 
-use super::certificates::OfRemote;
+use super::certificates::RemoteConnectors;
 use super::connection::{Broken, Connection};
 use super::handshakes::{HANDSHAKE_WITHIN, stage_for};
 use super::{Shared, attempts, tunnel};
@@ -26,7 +26,7 @@ use trunkline_base::log::Level;
 use trunkline_configuration::claims::{seed_in, token_in};
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::cluster::Compression;
-use trunkline_configuration::config::leafnodes::{LeafProof, LeafRemote, LeafUrl};
+use trunkline_configuration::config::leafnodes::{LeafCredentials, LeafRemote, LeafUrl};
 use trunkline_configuration::config::tls::HandshakeFirst;
 use trunkline_net::tls_files::{self, ThisMachine};
 use trunkline_protocols::protocol::route::greeting::{LeafConnect, PortKind, RouteInfo};
@@ -71,7 +71,7 @@ pub(super) fn dial(shared: Rc<Shared>, mut dial: HubDial) -> impl Future<Output 
 async fn join(
     shared: &Shared,
     dial: &mut HubDial,
-    tls: OfRemote,
+    tls: RemoteConnectors,
 ) -> Result<(Connection, Introduction), Broken> {
     let signer = Signer::load(dial.remote.proof.clone()).await?;
     let each = (dial.candidates.iter()).map(|url| connect(shared, &dial.remote, url, &tls));
@@ -91,7 +91,7 @@ async fn connect(
     shared: &Shared,
     remote: &LeafRemote,
     url: &LeafUrl,
-    tls: &OfRemote,
+    tls: &RemoteConnectors,
 ) -> Result<(Connection, Duration), Broken> {
     let text = format!("Trying to connect as leafnode to remote server on \"{url}\"");
     shared.log(Level::Debug, text);
@@ -219,7 +219,7 @@ async fn log_in(
         info = connection.expect_info().await?;
     }
     // nats-server rejects an old version immediately after that `INFO`.
-    connection.check_refusal().await?;
+    connection.check_peer_error().await?;
     info.headers &= own.headers;
     Ok(Introduction {
         info,
@@ -266,11 +266,11 @@ struct Signer {
 
 impl Signer {
     /// Loads the credentials. The file is read for each dial, so a new token needs no reload.
-    async fn load(proof: Option<LeafProof>) -> Result<Option<Signer>, Broken> {
+    async fn load(proof: Option<LeafCredentials>) -> Result<Option<Signer>, Broken> {
         let read = match proof {
             None => return Ok(None),
-            Some(LeafProof::Seed(seed)) => Signer::new(seed.expose(), None),
-            Some(LeafProof::Creds(path)) => {
+            Some(LeafCredentials::Seed(seed)) => Signer::new(seed.expose(), None),
+            Some(LeafCredentials::Creds(path)) => {
                 let bytes = with_files(move || ThisMachine.read(&path)).await?;
                 let text = String::from_utf8_lossy(&bytes);
                 seed_in(&text).and_then(|seed| Signer::new(seed, Some(token_in(&text))))

@@ -66,9 +66,11 @@ use trunkline_os::logger::Logger;
 use trunkline_protocols::protocol::info::Topology;
 use trunkline_protocols::protocol::route::greeting::{GATEWAY_GOSSIP, RouteInfo};
 use trunkline_routing::links::{
-    self, Effect, GatewaySetup, Gateways, Hubs, Link, LinkFacts, LinkKind,
+    self, Effect, GatewaySetup, Gateways, Hubs, Link, LinkInfo, LinkKind,
 };
-use trunkline_routing::links::{LinkNews, LinkOrder, Membership, MeshStatus, Placement, RouteSlot};
+use trunkline_routing::links::{
+    LinkCommand, LinkEvent, Membership, MeshStatus, Placement, RouteSlot,
+};
 use trunkline_runtime::directive::Directive;
 use trunkline_runtime::doorbell::Doorbells;
 
@@ -108,7 +110,7 @@ pub struct Dependencies {
     pub clock: Clock,
     pub logger: Logger,
     /// Link events from the shards. The channel is unbounded, because the links limit their volume.
-    pub news: UnboundedReceiver<(ClientNumber, LinkNews)>,
+    pub news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
     pub secrets: Secrets,
 }
 
@@ -157,7 +159,7 @@ impl Peering {
                 logger,
             ));
             spawn_local(deliver(directives, bells));
-            spawn_local(Rc::clone(&shared).hear_shards(news));
+            spawn_local(Rc::clone(&shared).receive_link_events(news));
             spawn_local(Rc::clone(&shared).dial_when_due());
             spawn_local(Rc::clone(&shared).report_changes(changed));
             let routes = route_socket.map(|socket| {
@@ -281,8 +283,8 @@ impl Shared {
         if let Some(mut membership) = self.membership.as_ref().map(RefCell::borrow_mut) {
             hubs.follow_cluster(&membership.setup().own.cluster, self.clock.now());
             if let Some(gateways) = &mut gateways {
-                gateways.follow_neighbours(membership.neighbours());
-                membership.tell_remotes(&gossip.unwrap_or_default());
+                gateways.update_neighbours(membership.neighbours());
+                membership.send_to_remotes(&gossip.unwrap_or_default());
             }
             effects = membership.take_effects();
         }
@@ -308,18 +310,18 @@ impl Shared {
 
     /// Hands a link to its shard. A server that is new to the cluster is also sent the gateway
     /// gossip.
-    fn hand_over(&self, connection: Connection, facts: LinkFacts) {
+    fn hand_over(&self, connection: Connection, facts: LinkInfo) {
         let link = Link {
             shard: self.placement.borrow_mut().place(&facts),
             ..facts.link
         };
         let is_first = facts.kind() == LinkKind::Route && facts.share.slot == RouteSlot::Pooled(0);
         let Ok(new) = connection.into_link(facts) else {
-            return self.hear(link.number, LinkNews::Ended { was_silent: false });
+            return self.hear(link.number, LinkEvent::Ended { was_silent: false });
         };
         self.post(link.shard, Directive::Link(Box::new(new)));
         if let Some(gateways) = self.gateways.as_ref().filter(|_| is_first) {
-            let order = LinkOrder::Send(gateways.borrow().gossip_for_newcomer());
+            let order = LinkCommand::Send(gateways.borrow().gossip_for_newcomer());
             self.post(link.shard, Directive::Order(link.number, order));
         }
         self.settle();
@@ -358,7 +360,7 @@ impl Shared {
     }
 
     /// Logs, with rate limiting, an error that any host on the network can cause.
-    fn log_of_stranger(&self, text: String) {
+    fn log_rate_limited(&self, text: String) {
         let now = self.clock.now();
         let last = self.stranger_logged_at.get();
         let is_due = last.is_none_or(|at| now.since(at) >= STRANGERS_LOGGED_EVERY);
@@ -371,7 +373,7 @@ impl Shared {
 
     /// Logs and counts a rejected connection. `what` names the kind of link.
     fn note_refusal(&self, what: &str, address: SocketAddr, why: &str, is_expected: bool) {
-        self.log_of_stranger(format!("{address} - {what} refused: {why}"));
+        self.log_rate_limited(format!("{address} - {what} refused: {why}"));
         self.count_refusal(address, why, is_expected);
     }
 
@@ -406,7 +408,7 @@ impl Shared {
                 Order::Reload(setup) => {
                     let before = self.rules();
                     self.reload(*setup);
-                    self.judge_links_if_changed(&before);
+                    self.recheck_links_if_changed(&before);
                     self.close_revoked_links();
                 }
                 Order::Certificates(tls) => {
@@ -446,16 +448,19 @@ impl Shared {
         }
     }
 
-    async fn hear_shards(self: Rc<Self>, mut news: UnboundedReceiver<(ClientNumber, LinkNews)>) {
+    async fn receive_link_events(
+        self: Rc<Self>,
+        mut news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
+    ) {
         while let Some((number, news)) = news.recv().await {
             self.hear(number, news);
         }
     }
 
     /// Passes a link event to all state machines. Each recognizes its own links by number.
-    fn hear(&self, number: ClientNumber, news: LinkNews) {
+    fn hear(&self, number: ClientNumber, news: LinkEvent) {
         let now = self.clock.now();
-        if matches!(news, LinkNews::Ended { .. }) {
+        if matches!(news, LinkEvent::Ended { .. }) {
             self.placement.borrow_mut().forget(number);
         }
         self.hubs.borrow_mut().hear(number, &news, now);
@@ -463,7 +468,7 @@ impl Shared {
             let mut membership = self.membership.iter();
             let is_route = membership.any(|all| all.borrow().has_link(number));
             match &news {
-                LinkNews::Info(info) if is_route && info.gateway_cmd == GATEWAY_GOSSIP => {
+                LinkEvent::Info(info) if is_route && info.gateway_cmd == GATEWAY_GOSSIP => {
                     gateways.learn(info, now);
                 }
                 news => gateways.hear(number, news, now),
@@ -554,7 +559,7 @@ impl Shared {
             let (socket, address) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    self.log_of_stranger(format!("Temporary {what} Accept Error ({error})"));
+                    self.log_rate_limited(format!("Temporary {what} Accept Error ({error})"));
                     sleep(RETRY_AFTER).await;
                     continue;
                 }

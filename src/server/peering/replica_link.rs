@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_protocols::protocol::route::greeting::{PortKind, RouteInfo};
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::links::{Introduction, LinkNews, Refusal, ReplicaDial};
+use trunkline_routing::links::{Introduction, LinkEvent, Refusal, ReplicaDial};
 use trunkline_runtime::directive::Directive;
 
 /// The result of a completed handshake, ready to be handed to its shard.
@@ -119,7 +119,7 @@ pub(super) fn hand_over(
     let link = facts.link;
     match connection.into_link(facts) {
         Ok(new) => shared.post(link.shard, Directive::ReplicaLink(Box::new(new))),
-        Err(_) => shared.hear(link.number, LinkNews::Ended { was_silent: false }),
+        Err(_) => shared.hear(link.number, LinkEvent::Ended { was_silent: false }),
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use super::Shared;
 use std::sync::Arc;
 use trunkline_protocols::wire::tls::Connector;
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::links::Dismissal;
+use trunkline_routing::links::LinkCloseReason;
 
 impl Shared {
     /// Checks all links. [`Shared::settle`] must be called afterwards.
@@ -25,7 +25,7 @@ impl Shared {
             let mut all = membership.credentials();
             all.retain(|shown| is_revoked(connector, shown));
             for shown in all {
-                membership.lock_out(&shown, Dismissal::Revoked, self.clock.now());
+                membership.lock_out(&shown, LinkCloseReason::Revoked, self.clock.now());
             }
         }
         if let Some(gateways) = &self.gateways {

@@ -99,7 +99,7 @@ impl Broker<'_> {
             match waiter {
                 Waiter::Login(WaitingLogin { shard, connection }) => {
                     let directive = Directive::Checked(connection, CheckResult::Account(outcome));
-                    self.bells.tell_patiently(shard, directive);
+                    self.bells.send_blocking(shard, directive);
                 }
                 // The request may have timed out.
                 Waiter::Request(reply, answer) => drop(reply.send(answer)),
@@ -192,7 +192,7 @@ impl OperatorMode {
     /// in to push one. An unreadable token does not allow that, because it may have revoked them.
     fn bootstrap(&mut self, system: &str) {
         if self.source.lacks(system) {
-            self.loader().stand_in_for(system);
+            self.loader().use_placeholder_for(system);
             self.log(Level::Warn, "Using bootstrapping system account".to_owned());
         } else if let Err(why) = self.source.read(system) {
             let text = format!("The system account [{system}] cannot be used: {why:.1000}");
@@ -255,7 +255,7 @@ impl OperatorMode {
                     self.log_unstored(&fetch.key, &why);
                 }
             }
-            Err(_) if self.loader.has_stand_in(&fetch.key) => {}
+            Err(_) if self.loader.has_placeholder(&fetch.key) => {}
             Err(why) if std::mem::replace(&mut self.warned_at, now) != now => {
                 self.log(
                     Level::Warn,

@@ -17,7 +17,7 @@ use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::{Options, host_port, listening_host};
 use trunkline_protocols::protocol::info::{Routed, Topology};
-use trunkline_routing::links::{LinkNews, MeshStatus};
+use trunkline_routing::links::{LinkEvent, MeshStatus};
 use trunkline_runtime::listener;
 
 /// Maximum time that clients wait with `accept_clients_after: synced`.
@@ -47,7 +47,7 @@ pub(super) struct Peers {
 #[derive(Debug)]
 struct Unused {
     sockets: ServerPorts,
-    news: UnboundedReceiver<(ClientNumber, LinkNews)>,
+    news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
     sender: Sender<Message>,
 }
 
@@ -88,7 +88,7 @@ impl Peers {
         ports: Ports,
         tls: Certificates,
         sockets: ServerPorts,
-        news: UnboundedReceiver<(ClientNumber, LinkNews)>,
+        news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
         sender: Sender<Message>,
     ) -> Peers {
         Peers {
@@ -228,9 +228,9 @@ impl Broker<'_> {
     }
 
     /// Handles a change in the set of other servers.
-    pub(super) fn hear_of_cluster(&mut self, (topology, status): Survey) {
+    pub(super) fn handle_cluster_change(&mut self, (topology, status): Survey) {
         if let Some(monitor) = &self.monitor {
-            monitor.tell_mesh(self.peers.with_addresses(status));
+            monitor.update_mesh_status(self.peers.with_addresses(status));
         }
         self.peers.next_topology = Some(topology);
     }

@@ -5,7 +5,7 @@
 use std::io::{Error, Read};
 use std::path::Path;
 use trunkline_base::go_text::go_error;
-use trunkline_configuration::config::language::{FILES_BYTES_MAX, Fault, Surroundings};
+use trunkline_configuration::config::language::{ConfigError, FILES_BYTES_MAX, Surroundings};
 use trunkline_os::regular_file;
 
 /// The process's own files and environment.
@@ -41,13 +41,13 @@ impl Surroundings for ProcessSurroundings {
 }
 
 /// Formats a file's errors, one after the other on separate lines.
-pub fn lines(faults: &[Fault]) -> String {
+pub fn lines(faults: &[ConfigError]) -> String {
     let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
     faults.join("\n")
 }
 
 /// Formats a file's errors as a single line, for the log.
-pub fn one_line(faults: &[Fault]) -> String {
-    let faults: Vec<String> = faults.iter().map(Fault::headline).collect();
+pub fn one_line(faults: &[ConfigError]) -> String {
+    let faults: Vec<String> = faults.iter().map(ConfigError::headline).collect();
     faults.join("; ")
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use trunkline_base::log::Level;
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a cluster member waits for the catalog, which lists the other members' streams. It
 /// never arrives if they have disabled their JetStream.
 const CATALOG_WAIT: Duration = Duration::from_secs(10);
@@ -22,7 +22,7 @@ impl Broker<'_> {
         let is_open = !self.running.request.as_ref()?.uses_jetstream_of_hub
             && settings.options.may_join_domain()
             && !settings.capacity.domain.has_streams.load(Relaxed);
-        is_open.then_some(LOOK_EVERY)
+        is_open.then_some(POLL_INTERVAL)
     }
 
     pub(super) fn advance_hub_domain(&mut self) {

@@ -17,12 +17,12 @@ use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::listening_host;
 use trunkline_configuration::config::{Options, Tls, Websocket, host_port};
 use trunkline_configuration::model::ConnectionType;
-use trunkline_monitor::CertificateEnds;
+use trunkline_monitor::CertificateExpiries;
 use trunkline_net::tls_files;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::websocket;
-use trunkline_runtime::acceptor::{Callers, ListenerKind, ListeningSocket, ListeningSockets};
+use trunkline_runtime::acceptor::{ListenerKind, ListenerRole, ListeningSocket, ListeningSockets};
 use trunkline_runtime::listener;
 use trunkline_runtime::unix_listener::{self, SocketFile, UnixAddress};
 use trunkline_shards::session::settings::ListenerRevocations;
@@ -121,7 +121,7 @@ impl TlsBlocks {
             .collect()
     }
 
-    pub(super) fn ends(&self) -> CertificateEnds {
+    pub(super) fn ends(&self) -> CertificateExpiries {
         let own = [
             ("clients", &self.clients),
             ("WebSocket", &self.websocket),
@@ -354,10 +354,10 @@ impl OpenListeners {
                 ListenerAddress::UnixSocket(address) => open_unix_socket(name, address, start)?,
             };
             socket.callers = match &listener.policy.websocket {
-                _ if listener.policy.is_for_leafs => Callers::Leafs,
-                _ if listener.policy.is_for_mqtt => Callers::Devices,
-                Some(websocket) if websocket.takes_leafs => Callers::Both,
-                _ => Callers::Clients,
+                _ if listener.policy.is_for_leafs => ListenerRole::Leafs,
+                _ if listener.policy.is_for_mqtt => ListenerRole::Devices,
+                Some(websocket) if websocket.takes_leafs => ListenerRole::Both,
+                _ => ListenerRole::Clients,
             };
             sockets.push(socket);
             opened.push(one);
@@ -480,7 +480,7 @@ fn open_port(
     let socket = ListeningSocket {
         socket: Some(socket),
         kind: ListenerKind::Port,
-        callers: Callers::Clients,
+        callers: ListenerRole::Clients,
     };
     let opened = OpenListener {
         name,
@@ -505,7 +505,7 @@ fn open_unix_socket(
     let socket = ListeningSocket {
         socket: Some(socket),
         kind: ListenerKind::UnixSocket,
-        callers: Callers::Clients,
+        callers: ListenerRole::Clients,
     };
     let opened = OpenListener {
         name,

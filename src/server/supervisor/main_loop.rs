@@ -58,7 +58,7 @@ impl Broker<'_> {
         };
         self.log(Level::Debug, text);
         if let Some(monitor) = &self.monitor {
-            monitor.tell_unpinned(unpinned);
+            monitor.set_unpinned_reason(unpinned);
         }
     }
 
@@ -104,14 +104,14 @@ impl Broker<'_> {
                         mode.loader().require(&key);
                     }
                 }
-                Ok(Message::Cluster(survey)) => self.hear_of_cluster(*survey),
-                Ok(Message::Tick) => self.ask_shards_for_signs_of_life(),
+                Ok(Message::Cluster(survey)) => self.handle_cluster_change(*survey),
+                Ok(Message::Tick) => self.ping_shards(),
                 Ok(Message::Report(Report::Alive(shard))) => {
                     if self.watchdog.heard(shard) {
-                        self.service_manager.all_is_well();
+                        self.service_manager.send_keep_alive();
                     }
                 }
-                Ok(Message::Report(Report::Reloaded(shard))) => self.hear_reloaded(shard),
+                Ok(Message::Report(Report::Reloaded(shard))) => self.handle_shard_reloaded(shard),
                 Ok(Message::Report(Report::StoppedAccepting(_))) => {
                     if self.lame_duck.doors_closed() {
                         self.send_to_all(|| Directive::LameDuck);
@@ -153,7 +153,7 @@ impl Broker<'_> {
         self.send_to_all(|| Directive::StopAccepting);
     }
 
-    fn ask_shards_for_signs_of_life(&mut self) {
+    fn ping_shards(&mut self) {
         if self.watchdog.may_ask() {
             self.shards().for_each(|shard| self.watchdog.asked(shard));
             self.send_to_all(|| Directive::SignOfLife);

@@ -21,7 +21,7 @@ use trunkline_base::clock::Now;
 use trunkline_os::machine::cores::{self, Scheduled, ThreadId};
 use trunkline_os::machine::usage;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What `/varz` reports while the shards are not pinned.
 pub(super) const CROWDED: &str = "Other programs keep the shards waiting for their cores";
@@ -71,7 +71,7 @@ impl Pinning {
     /// Measures how long the shards have waited since the last check, and pins or unpins them as
     /// needed.
     pub(super) fn look(&mut self, now: Now) -> Option<Move> {
-        self.look_at = now.after(LOOK_EVERY);
+        self.look_at = now.after(POLL_INTERVAL);
         let shards = self.shards.iter().map(|shard| shard.scheduled());
         let seen = Seen {
             at: now,
@@ -87,7 +87,7 @@ impl Pinning {
                 let _ = shard.unpin();
             }),
             Move::Pin => {
-                let Some(cores) = cores::where_they_are(&self.shards) else {
+                let Some(cores) = cores::assign_current_cores(&self.shards) else {
                     // The process now has fewer cores than at startup.
                     self.policy.postpone(now);
                     return None;

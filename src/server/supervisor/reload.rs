@@ -26,10 +26,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::Level;
-use trunkline_configuration::config::language::Fault;
+use trunkline_configuration::config::language::ConfigError;
 use trunkline_configuration::config::reload::changes;
 use trunkline_configuration::config::{FileRequest, Identity, Jetstream, Options};
-use trunkline_monitor::CertificateEnds;
+use trunkline_monitor::CertificateExpiries;
 use trunkline_os::logger::{LogChange, Logger};
 use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_protocols::wire::tls::Acceptor;
@@ -56,7 +56,7 @@ pub(super) struct Running {
     pub(super) listener_policies: ListenerPolicies,
     /// The certificates of the monitoring port.
     pub(super) tls: Option<Arc<Acceptor>>,
-    pub(super) certificate_ends: CertificateEnds,
+    pub(super) certificate_ends: CertificateExpiries,
     /// All loaded `tls` blocks, kept so that one block can be renewed on its own.
     pub(super) blocks: TlsBlocks,
     pub(super) watchers: Watchers,
@@ -108,7 +108,7 @@ impl Broker<'_> {
             Err(why) => {
                 let text = format!("Failed to reload server configuration: {why}");
                 self.log(Level::Error, text);
-                self.monitor.iter().for_each(|it| it.tell_reload(true));
+                self.monitor.iter().for_each(|it| it.record_reload(true));
                 self.service_manager.reload_refused();
                 answer(askers, &Err(why));
             }
@@ -116,7 +116,7 @@ impl Broker<'_> {
     }
 
     /// Handles a shard's report that it has finished the reload.
-    pub(super) fn hear_reloaded(&mut self, shard: ShardId) {
+    pub(super) fn handle_shard_reloaded(&mut self, shard: ShardId) {
         let Some(reloading) = &mut self.reloading else {
             return;
         };
@@ -137,7 +137,7 @@ impl Broker<'_> {
         if let Some(waiters) = waiters {
             if let Some(monitor) = &self.monitor {
                 let settings = &self.running.settings;
-                monitor.tell_accounts(Arc::clone(&settings.accounts), settings.info.clone());
+                monitor.update_accounts(Arc::clone(&settings.accounts), settings.info.clone());
             }
             self.release(waiters);
         } else {
@@ -163,7 +163,7 @@ impl Broker<'_> {
         let digest = file.map(|file| format!("({})", file.digest));
         let digest = digest.unwrap_or_default();
         self.info(format!("Reloaded server configuration {digest}"));
-        self.monitor.iter().for_each(|it| it.tell_reload(false));
+        self.monitor.iter().for_each(|it| it.record_reload(false));
         answer(askers, &Ok(()));
         self.service_manager.ready();
     }
@@ -202,14 +202,14 @@ impl Broker<'_> {
         let old = &settings.options;
         let no_file = "can only reload config when a file is provided using -c or --config";
         let request = request.as_ref().ok_or(no_file)?;
-        let configured = request.configure_again(&ProcessSurroundings, &old.accounts);
+        let configured = request.reconfigure(&ProcessSurroundings, &old.accounts);
         let configured = configured.map_err(|faults| config_file::one_line(&faults))?;
         let mut options = configured.options;
         if options.port == 0 {
             options.port = old.port;
         }
         store_limits::keep(&mut options, old, store.as_ref())?;
-        options.keep_edges(old);
+        options.carry_over_leafnodes(old);
         let lines = changes(old, &options)?;
         let mut info = server_info(&options, &settings.info.server_id, *address);
         info.websocket.clone_from(&settings.info.websocket);
@@ -228,7 +228,7 @@ impl Broker<'_> {
             listener_policies: listening::policies(&options, &tls),
             connections_max: options.max_connections,
         };
-        let warnings = configured.warnings.iter().map(Fault::headline);
+        let warnings = configured.warnings.iter().map(ConfigError::headline);
         let of_memory = options.memory_warning();
         let of_memory = of_memory.filter(|_| options.jetstream != old.jetstream);
         // Notes about the file are repeated on each reload. Other warnings appear only when they
@@ -274,7 +274,7 @@ impl Broker<'_> {
         if let (Some(mode), Some(resolver)) = (&mut self.operator_mode, resolver) {
             mode.reload(resolver);
         }
-        if let Err(why) = self.tend_lookups() {
+        if let Err(why) = self.update_lookups() {
             self.log(Level::Error, why);
         }
         self.move_files(&old.options);

@@ -93,7 +93,7 @@ impl<'a> ServiceManager<'a> {
         self.report(&[NotifyState::Ready, NotifyState::Status(status)]);
     }
 
-    pub(super) fn all_is_well(&self) {
+    pub(super) fn send_keep_alive(&self) {
         self.report(&[NotifyState::Watchdog]);
     }
 

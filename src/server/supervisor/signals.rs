@@ -26,7 +26,7 @@ use trunkline_os::logger::Logger;
 use trunkline_runtime::unix_listener::SocketFile;
 
 /// Signals that the main thread handles.
-const HEEDED: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2];
+const HANDLED_SIGNALS: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2];
 /// Signals that terminate a process by default, but that Go's runtime ignores.
 const HARMLESS: [i32; 7] = [
     SIGALRM,
@@ -76,15 +76,15 @@ impl Inbox {
         let (sender, messages) = channel();
         let start = Arc::new(Start::default());
         let real_time = libc::SIGRTMIN()..=libc::SIGRTMAX();
-        let caught = HEEDED.into_iter().chain(HARMLESS).chain(real_time);
-        let mut signals = held_back(|| Signals::new(caught))?;
+        let caught = HANDLED_SIGNALS.into_iter().chain(HARMLESS).chain(real_time);
+        let mut signals = with_signals_blocked(|| Signals::new(caught))?;
         let to = sender.clone();
         let at = Arc::clone(&start);
         std::thread::Builder::new()
             .name("signals".to_owned())
             .spawn(move || {
                 for signal in signals.forever() {
-                    if !HEEDED.contains(&signal) {
+                    if !HANDLED_SIGNALS.contains(&signal) {
                         continue;
                     }
                     at.lock().end_early(signal);
@@ -112,7 +112,7 @@ impl Inbox {
 
 /// Runs `register` with all signals blocked. signal-hook installs its handler shortly before it
 /// registers the action, so a signal that arrived in between would be lost.
-fn held_back(register: impl FnOnce() -> io::Result<Signals>) -> io::Result<Signals> {
+fn with_signals_blocked(register: impl FnOnce() -> io::Result<Signals>) -> io::Result<Signals> {
     let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let signals = register();
     before.thread_set_mask()?;

@@ -281,11 +281,11 @@ impl<'a> Broker<'a> {
             system_account: self.running.settings.options.system_account,
         };
         self.unstarted_lookups = Some((dependencies, sender));
-        self.tend_lookups()
+        self.update_lookups()
     }
 
     /// Starts the lookup thread once the options need it, and passes it the configured issuers.
-    pub(super) fn tend_lookups(&mut self) -> Result<(), String> {
+    pub(super) fn update_lookups(&mut self) -> Result<(), String> {
         let options = &self.running.settings.options;
         if let Some((dependencies, sender)) =
             self.unstarted_lookups.take_if(|_| options.needs_lookups())

@@ -22,12 +22,12 @@ const STREAMS_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long stream leaders may take to hand over. The next constant is the interval for polling the
 /// shards.
 const HANDOVER_WAIT_MAX: Duration = Duration::from_secs(3);
-const HANDOVER_LOOK_EVERY: Duration = Duration::from_millis(10);
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long the final sync may go without progress. The next constant is the interval for polling
 /// it.
 const SYNC_STALL_MAX: Duration = Duration::from_secs(30);
-const SYNC_LOOK_EVERY: Duration = Duration::from_millis(2);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Broker<'_> {
     pub(super) fn stop(mut self, hands_over: bool) {
@@ -88,7 +88,7 @@ impl Broker<'_> {
             if reports.recv_timeout(left).is_err() {
                 return;
             }
-            std::thread::sleep(HANDOVER_LOOK_EVERY);
+            std::thread::sleep(HANDOVER_POLL_INTERVAL);
         }
     }
 
@@ -129,7 +129,7 @@ impl Broker<'_> {
         let mut observer = progress::Observer::from_now();
         let mut moved_at = self.clock.now();
         while !self.shards.iter().all(JoinHandle::is_finished) {
-            if let Ok(Message::Signal(SIGINT)) = self.messages.recv_timeout(SYNC_LOOK_EVERY) {
+            if let Ok(Message::Signal(SIGINT)) = self.messages.recv_timeout(SYNC_POLL_INTERVAL) {
                 return false;
             }
             let now = self.clock.now();

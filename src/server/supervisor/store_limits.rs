@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use trunkline_base::log::{Level, Record};
-use trunkline_configuration::config::jetstream::FoundStores;
+use trunkline_configuration::config::jetstream::DetectedStoreLimits;
 use trunkline_configuration::config::memory::Part;
 use trunkline_configuration::config::{Jetstream, Options};
 use trunkline_configuration::model::{Account, JetstreamLimits};
@@ -38,9 +38,9 @@ pub(super) fn find(options: &mut Options) -> Result<(), String> {
     let directory = &jetstream.store();
     let free = share(capacity::free_disk_bytes(directory)).unwrap_or(DISK_DEFAULT);
     let disk = free.saturating_add(capacity::used_disk_bytes(directory));
-    jetstream.found = FoundStores {
+    jetstream.found = DetectedStoreLimits {
         memory: budget.part(Part::MemoryStreams),
-        promisable_memory: budget.promisable(),
+        reservable_memory: budget.promisable(),
         files: disk,
         cache: budget.part(Part::Cache),
         index: budget.part(Part::Index),
@@ -122,7 +122,7 @@ fn fit_accounts(jetstream: &mut Jetstream, accounts: &[Account]) -> Result<(), S
     let texts = [error, "max_memory", "max_memory_store"];
     let promised = check(
         |limits| limits.max_memory,
-        jetstream.promisable_memory(),
+        jetstream.reservable_memory(),
         texts,
     )?;
     jetstream.found.memory = jetstream.found.memory.max(promised);

@@ -16,7 +16,7 @@ use trunkline_base::log::Record;
 use trunkline_base::sequence::Sequence;
 use trunkline_configuration::config::{Jetstream, Options, Placement};
 use trunkline_disk::directory::StoreDirectory;
-use trunkline_disk::figures::StoreFigures;
+use trunkline_disk::figures::StoreStats;
 use trunkline_disk::recovery::{Recovered, recover};
 use trunkline_disk::workers::StoreWorkers;
 use trunkline_jetstream::restored::Restored;
@@ -28,7 +28,7 @@ use trunkline_os::machine::cores::{self, Unpinned};
 use trunkline_os::progress;
 use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_routing::lanes;
-use trunkline_routing::links::LinkNews;
+use trunkline_routing::links::LinkEvent;
 use trunkline_routing::router::standby::{FIRST_STANDBY_SHARD, SharedInterest};
 use trunkline_runtime::acceptor::ListeningSockets;
 use trunkline_runtime::account_changes::AccountChanges;
@@ -53,11 +53,11 @@ pub(super) struct Spawned {
     pub(super) shards: Vec<JoinHandle<()>>,
     pub(super) ticker: Option<Ticker>,
     pub(super) lookup_jobs: tokio::sync::mpsc::Receiver<LookupJob>,
-    pub(super) link_news: UnboundedReceiver<(ClientNumber, LinkNews)>,
+    pub(super) link_news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
     /// The sequence counter for the events of all shards.
     pub(super) events: Sequence,
     /// Present only with JetStream.
-    pub(super) store: Option<Arc<StoreFigures>>,
+    pub(super) store: Option<Arc<StoreStats>>,
     /// Why the shards are not pinned to cores; `None` if they are.
     pub(super) unpinned: Option<String>,
 }
@@ -268,7 +268,7 @@ impl OpenStore {
         list_later(unlisted, &directory, seed, bells, logger)
             .map_err(|error| format!("Could not start a thread: {error}"))?;
         let bells = bells.clone();
-        let done = move |shard, done| bells.tell_patiently(shard, Directive::Stored(done));
+        let done = move |shard, done| bells.send_blocking(shard, Directive::Stored(done));
         let workers = StoreWorkers::start(
             &directory,
             self.options.sync_interval,

@@ -77,7 +77,7 @@ fn adopt(
         while !streams.is_empty() {
             let some = streams.drain(..streams.len().min(STREAMS_A_TURN)).collect();
             let (sender, taken) = mpsc::channel();
-            bells.tell_patiently(shard, Directive::Inherit(some, sender));
+            bells.send_blocking(shard, Directive::Inherit(some, sender));
             // The shard drops the sender when it is done.
             let _ = taken.recv();
         }

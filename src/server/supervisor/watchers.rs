@@ -18,7 +18,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::{Options, Tls};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many rounds without a response, the files are reported as stalled.
 const SILENT_ROUNDS_MAX: u32 = 5;
 
@@ -86,7 +86,7 @@ impl Watchers {
         now: Now,
         options: &Arc<Options>,
     ) -> Vec<(String, FileEvent)> {
-        self.next_round = now.after(LOOK_EVERY);
+        self.next_round = now.after(POLL_INTERVAL);
         let mut events = Vec::new();
         for watcher in &mut self.all {
             for event in watcher.run_round(options) {

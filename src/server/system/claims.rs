@@ -4,7 +4,7 @@
 //! nats-server, a token is stored only if a trusted operator has signed it.
 
 use super::cluster::CLOSED_AT_ONCE;
-use super::envelope::{SystemRefusal, json, object};
+use super::envelope::{SystemRejection, json, object};
 use super::handler::{Publication, RequestHandler};
 use crate::lookup::token_files;
 use serde::Serialize;
@@ -227,7 +227,7 @@ async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option
     if answer.error.is_some() {
         handler
             .envelope
-            .count_refusal(SystemRefusal::AccountUpdate, &answer.line());
+            .count_refusal(SystemRejection::AccountUpdate, &answer.line());
     }
     // Enforce a lowered connection limit before responding, unless very many clients must be
     // closed.

@@ -17,7 +17,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_monitor::MonitorContext;
-use trunkline_net::conversation::{Conversation, ReceivedMessage};
+use trunkline_net::conversation::{LocalClient, ReceivedMessage};
 use trunkline_protocols::events::LeafConnected;
 use trunkline_routing::account::{Account, Accounts};
 
@@ -81,11 +81,11 @@ impl Cluster {
         event: PeerEvent,
         message: &ReceivedMessage,
         context: &Rc<MonitorContext>,
-        conversation: &mut Conversation,
+        conversation: &mut LocalClient,
     ) {
         let token = |place| message.subject.split('.').nth(place).unwrap_or_default();
         match event {
-            PeerEvent::Update => self.hear_update(&message.body, context),
+            PeerEvent::Update => self.handle_update(&message.body, context),
             PeerEvent::Departure => self.peers.depart(token(2)),
             PeerEvent::SubscriptionCount => {
                 let count = String::from_utf8_lossy(&message.body).parse().unwrap_or(0);
@@ -156,7 +156,7 @@ impl Cluster {
         &mut self,
         mut answer: Publication,
         context: &MonitorContext,
-        conversation: &mut Conversation,
+        conversation: &mut LocalClient,
     ) -> Option<Publication> {
         if let Some(notes) = answer.for_peers.take() {
             notes.send(context, conversation);
@@ -182,9 +182,9 @@ impl Cluster {
                     &context.server_state().info.server_name,
                 );
                 let reply = format!("{INBOX}{hash}.{number}");
-                conversation.request_later("$SYS.REQ.ACCOUNT.NSUBS", &reply, b"", &body);
+                conversation.queue_request("$SYS.REQ.ACCOUNT.NSUBS", &reply, b"", &body);
             }
-            None => conversation.publish_later(&answer.subject, UNAVAILABLE, b""),
+            None => conversation.queue_publish(&answer.subject, UNAVAILABLE, b""),
         }
         None
     }
@@ -203,7 +203,7 @@ impl Cluster {
     pub(super) async fn work(
         &mut self,
         handler: &RequestHandler,
-        conversation: &mut Conversation,
+        conversation: &mut LocalClient,
     ) -> DueEvents {
         let context = &*handler.context;
         let now = context.clock();
@@ -224,7 +224,7 @@ impl Cluster {
             for (id, account) in state.accounts.iter() {
                 self.to_tell.insert(id);
                 if state.options.gateway.is_some() && account.leafnodes() > 0 {
-                    tell_of_leafs(&account.name, handler, conversation);
+                    announce_leafs(&account.name, handler, conversation);
                 }
                 let limits = &account.limits;
                 if limits.connections_max.is_some() || limits.leafnodes_max.is_some() {
@@ -254,7 +254,7 @@ impl Cluster {
         }
     }
 
-    fn hear_update(&mut self, body: &[u8], context: &MonitorContext) {
+    fn handle_update(&mut self, body: &[u8], context: &MonitorContext) {
         let state = context.server_state();
         let update = serde_json::from_slice::<Update>(body).ok();
         let Some(update) = update.filter(|update| update.server.id != state.info.server_id) else {
@@ -265,7 +265,7 @@ impl Cluster {
             .trends
             .restarts
             .borrow_mut()
-            .note_running(name, id, context.clock());
+            .record_running(name, id, context.clock());
         self.has_newcomer |= self.peers.hear(id, context.clock());
         if let Some(account) = state.accounts.named(update.acc.as_bytes()) {
             let counts = Counts {
@@ -301,20 +301,20 @@ fn fits_subject(account: &str) -> bool {
 }
 
 /// Repeats the leaf node connect event, for a server that has missed it.
-fn tell_of_leafs(account: &str, handler: &RequestHandler, conversation: &mut Conversation) {
+fn announce_leafs(account: &str, handler: &RequestHandler, conversation: &mut LocalClient) {
     if fits_subject(account) {
         let time = EnvelopeWriter::time(&handler.context);
         let server = handler.envelope.stamp(&handler.context, &time);
         let event = json(&LeafConnected { server, account });
-        conversation.publish_later(&LeafConnected::subject(account), b"", &event);
+        conversation.queue_publish(&LeafConnected::subject(account), b"", &event);
     }
 }
 
-fn ask_for_counts(account: &str, context: &MonitorContext, conversation: &mut Conversation) {
+fn ask_for_counts(account: &str, context: &MonitorContext, conversation: &mut LocalClient) {
     if fits_subject(account) {
         let subject = format!("$SYS.REQ.ACCOUNT.{account}.CONNS");
         let reply = format!("{COUNTS_INBOX}{}", context.server_state().info.server_id);
-        conversation.request_later(&subject, &reply, b"", b"");
+        conversation.queue_request(&subject, &reply, b"", b"");
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) enum Content {
 
 /// Why a request to the system account was unsuccessful.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SystemRefusal {
+pub(super) enum SystemRejection {
     Failed,
     NoData,
     BadRequest,
@@ -87,19 +87,19 @@ impl EnvelopeWriter {
     }
 
     /// Counts a request that was rejected with the error `detail`.
-    pub(super) fn count_refusal(&self, refusal: SystemRefusal, detail: &str) {
+    pub(super) fn count_refusal(&self, refusal: SystemRejection, detail: &str) {
         let (name, text) = match refusal {
-            SystemRefusal::Failed => ("system_failed", "an order to $SYS has failed"),
-            SystemRefusal::NoData => ("system_no_data", "a request to $SYS has found nothing"),
-            SystemRefusal::BadRequest => ("system_bad_request", "a request to $SYS is not valid"),
-            SystemRefusal::Busy => ("system_busy", "too many requests to $SYS wait"),
-            SystemRefusal::AccountUpdate => (
+            SystemRejection::Failed => ("system_failed", "an order to $SYS has failed"),
+            SystemRejection::NoData => ("system_no_data", "a request to $SYS has found nothing"),
+            SystemRejection::BadRequest => ("system_bad_request", "a request to $SYS is not valid"),
+            SystemRejection::Busy => ("system_busy", "too many requests to $SYS wait"),
+            SystemRejection::AccountUpdate => (
                 "account_update",
                 "an account JWT cannot be updated or deleted",
             ),
         };
         // This is expected, because tools ask all servers for something that only some have.
-        let is_expected = refusal == SystemRefusal::NoData;
+        let is_expected = refusal == SystemRejection::NoData;
         let reason = Reason::new(Outcome::RefusedRequest, name).expected_if(is_expected);
         self.bells
             .count_failure(Failure::new(reason, text).with_detail(detail));
@@ -116,14 +116,14 @@ impl EnvelopeWriter {
             Content::Data(data) => fields.push(("data", data.clone())),
             Content::Done => {}
             Content::Failed(text) => {
-                fields.push(("error", fault(SystemRefusal::Failed, 500, text)))
+                fields.push(("error", fault(SystemRejection::Failed, 500, text)))
             }
             Content::NoData(text) => {
                 fields.push(("data", b"null".to_vec()));
-                fields.push(("error", fault(SystemRefusal::NoData, 500, text)));
+                fields.push(("error", fault(SystemRejection::NoData, 500, text)));
             }
             Content::BadRequest(text) => {
-                fields.push(("error", fault(SystemRefusal::BadRequest, 400, text)))
+                fields.push(("error", fault(SystemRejection::BadRequest, 400, text)))
             }
         }
         object(&fields)

@@ -4,7 +4,7 @@
 
 use super::catalogue::{self, OfAccount, Service};
 use super::claims::{self, AskClaims};
-use super::envelope::{Content, EnvelopeWriter, SystemRefusal, json, object};
+use super::envelope::{Content, EnvelopeWriter, SystemRejection, json, object};
 use super::options::{Form, OptionType, Options};
 use super::reload::AskReload;
 use super::token_sync::TOKENS_INBOX;
@@ -31,7 +31,7 @@ use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::Operation;
 use trunkline_shards::session::session_move::Mover;
 use trunkline_shards::shard::command::{Command, Outcome};
-use trunkline_shards::shard::survey::WantedSubscriptions;
+use trunkline_shards::shard::survey::SubscriptionFilter;
 
 /// Handles requests to the system services.
 #[derive(Clone, Debug)]
@@ -191,7 +191,7 @@ impl RequestHandler {
         if matches!(service, Service::Kick | Service::Warn)
             && let Err(why) = client_in(&message.body)
         {
-            self.refuse_in_log(&format!("Error unmarshalling kick client request: {why}"));
+            self.reject_silently(&format!("Error unmarshalling kick client request: {why}"));
             return None;
         }
         let content = match self.read(&form_of(service), &message.body) {
@@ -266,7 +266,7 @@ impl RequestHandler {
                             Err(text) => Content::NoData(text),
                         }
                     }
-                    OfAccount::Info => match self.context.account_in_full(account).await {
+                    OfAccount::Info => match self.context.account_details(account).await {
                         Ok(data) => Content::Data(data),
                         Err(text) => Content::NoData(text),
                     },
@@ -404,14 +404,14 @@ impl RequestHandler {
         let options = match REQUEST.read(&message.body) {
             Ok(options) => options,
             Err(why) => {
-                self.refuse_in_log(&format!(
+                self.reject_silently(&format!(
                     "Error unmarshalling account connections request message: {why}"
                 ));
                 return None;
             }
         };
         if options.arguments.contains_key("acc") && options.text("acc") != name {
-            self.refuse_in_log("Error unmarshalled account does not match subject");
+            self.reject_silently("Error unmarshalled account does not match subject");
             return None;
         }
         let account = self.account_named(name)?;
@@ -444,7 +444,7 @@ impl RequestHandler {
             ],
         };
         if body.is_empty() {
-            self.refuse_in_log("request requires a body");
+            self.reject_silently("request requires a body");
             return None;
         }
         let options = REQUEST.read(body);
@@ -452,13 +452,13 @@ impl RequestHandler {
         let (options, queue) = match options.map(|options| (queue(&options), options)) {
             Ok((Ok(queue), options)) => (options, queue),
             Ok((Err(why), _)) => {
-                self.refuse_in_log(&format!(
+                self.reject_silently(&format!(
                     "Error unmarshalling account nsubs request message: {why}"
                 ));
                 return None;
             }
             Err(why) => {
-                self.refuse_in_log(&format!(
+                self.reject_silently(&format!(
                     "Error unmarshalling account nsubs request message: {why}"
                 ));
                 return None;
@@ -528,12 +528,12 @@ impl RequestHandler {
         } else {
             (None, Some(subject))
         };
-        let wanted = WantedSubscriptions {
+        let wanted = SubscriptionFilter {
             account: Some(account),
             subject: literal,
             within: pattern,
             queue: queue.map(Into::into),
-            ..WantedSubscriptions::default()
+            ..SubscriptionFilter::default()
         };
         self.or_log(self.context.subscribers(wanted).await)
     }
@@ -599,8 +599,9 @@ impl RequestHandler {
     }
 
     /// Logs and counts an invalid request without responding, as nats-server does.
-    fn refuse_in_log(&self, text: &str) {
-        self.envelope.count_refusal(SystemRefusal::BadRequest, text);
+    fn reject_silently(&self, text: &str) {
+        self.envelope
+            .count_refusal(SystemRejection::BadRequest, text);
         self.log_error(text);
     }
 

@@ -15,7 +15,7 @@ use trunkline_base::ids::ClientNumber;
 use trunkline_jetstream::history::Event;
 use trunkline_monitor::MonitorContext;
 use trunkline_monitor::events::public_json;
-use trunkline_net::conversation::{Conversation, ReceivedMessage};
+use trunkline_net::conversation::{LocalClient, ReceivedMessage};
 use trunkline_routing::auth::Operation;
 use trunkline_shards::shard::command::{Command, Outcome};
 
@@ -129,7 +129,7 @@ fn fitted(mut event: Value, bytes_max: usize) -> Value {
 pub(super) fn send(
     events: &[Arc<Event>],
     context: &MonitorContext,
-    conversation: &mut Conversation,
+    conversation: &mut LocalClient,
 ) {
     let bytes_max = payload_max(context);
     let mut batch = Vec::new();
@@ -152,7 +152,7 @@ pub(super) fn send(
 }
 
 /// Asks the other servers for the events that this one lacks.
-pub(super) fn send_digest(context: &MonitorContext, conversation: &mut Conversation) {
+pub(super) fn send_digest(context: &MonitorContext, conversation: &mut LocalClient) {
     let digest = context.events().digest();
     if json!(digest).to_string().len() <= payload_max(context) {
         TroubleNotes::of_digest(digest).send(context, conversation);

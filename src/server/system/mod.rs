@@ -76,7 +76,7 @@ use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
 use trunkline_jetstream::admission::{self, Origin, Queue};
 use trunkline_monitor::{AccountStat, CompanionTask, MonitorContext};
-use trunkline_net::conversation::{Conversation, Heard, ReceivedMessage};
+use trunkline_net::conversation::{ClientEvent, LocalClient, ReceivedMessage};
 use trunkline_runtime::account_changes::{AccountChanges, Counted};
 use trunkline_runtime::doorbell::Doorbells;
 use waiting::{Request, RequestQueues};
@@ -189,7 +189,7 @@ struct SystemService {
     waiting: RequestQueues,
     /// Requests that wait for the next flush.
     flushes: RequestQueues,
-    /// Whether a response is being built, indexed by `Asker`.
+    /// Whether a response is being built, indexed by `RequesterClass`.
     is_busy: [bool; 4],
     answers: mpsc::UnboundedReceiver<Answer>,
     answered: mpsc::UnboundedSender<Answer>,
@@ -202,7 +202,7 @@ struct SystemService {
 
 /// The classes of requesters. The requests of each class are answered one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Asker {
+enum RequesterClass {
     Operator,
     Account,
     /// A flush request from any account. One flush serves all requests that arrived since the last
@@ -213,7 +213,7 @@ enum Asker {
 }
 
 /// A finished response, and the class of its requester.
-type Answer = (Asker, Option<Publication>);
+type Answer = (RequesterClass, Option<Publication>);
 
 enum Event {
     Departing(Option<Announcement>),
@@ -226,7 +226,7 @@ enum Event {
     Outdated,
     DiskFull(Publication),
     Answered(Answer),
-    Heard(io::Result<Heard>),
+    ClientEvent(io::Result<ClientEvent>),
 }
 
 impl SystemService {
@@ -304,7 +304,7 @@ impl SystemService {
         loop {
             let event = self.next_event(announcements, &mut conversation).await;
             // The response to a reload request must precede the events that the reload causes.
-            if !self.is_busy[Asker::Operator as usize] {
+            if !self.is_busy[RequesterClass::Operator as usize] {
                 self.refresh(&mut conversation).await?;
             }
             match event {
@@ -331,17 +331,23 @@ impl SystemService {
                     let complete = |own| self.cluster.complete(own, context, &mut conversation);
                     publish(publication.and_then(complete), &mut conversation);
                 }
-                Event::Heard(Ok(Heard::Message(message))) => self.admit(message, &mut conversation),
+                Event::ClientEvent(Ok(ClientEvent::Message(message))) => {
+                    self.admit(message, &mut conversation)
+                }
                 Event::Outdated
-                | Event::Heard(Ok(Heard::Pong | Heard::Written | Heard::Info(_))) => {}
-                Event::Heard(Ok(Heard::Error(text))) => return Err(io::Error::other(text)),
-                Event::Heard(Err(error)) => return Err(error),
+                | Event::ClientEvent(Ok(
+                    ClientEvent::Pong | ClientEvent::Written | ClientEvent::Info(_),
+                )) => {}
+                Event::ClientEvent(Ok(ClientEvent::Error(text))) => {
+                    return Err(io::Error::other(text));
+                }
+                Event::ClientEvent(Err(error)) => return Err(error),
             }
-            if !self.is_busy[Asker::Operator as usize] {
+            if !self.is_busy[RequesterClass::Operator as usize] {
                 self.refresh(&mut conversation).await?;
             }
             self.sync_tokens();
-            self.make_answers(&conversation);
+            self.start_responses(&conversation);
             events = events.wrapping_add(1);
             if events.is_multiple_of(EVENTS_AT_ONCE) {
                 yield_now().await;
@@ -352,7 +358,7 @@ impl SystemService {
     async fn next_event(
         &mut self,
         announcements: &mut mpsc::UnboundedReceiver<Announcement>,
-        conversation: &mut Conversation,
+        conversation: &mut LocalClient,
     ) -> Event {
         let due_in = self.due_in();
         let changes_wait = self.events_before_changes > 0;
@@ -378,13 +384,13 @@ impl SystemService {
             let options = &context.server_state().options;
             // Only links and tokens require a prompt reaction to a new state.
             let is_followed = options.has_peers() || options.trust().is_some();
-            if self.is_busy[Asker::Operator as usize] || !is_followed {
+            if self.is_busy[RequesterClass::Operator as usize] || !is_followed {
                 std::future::pending::<()>().await;
             }
             context.outdated().await;
             Event::Outdated
         };
-        let heard = async { Event::Heard(conversation.hear().await) };
+        let heard = async { Event::ClientEvent(conversation.hear().await) };
         let full = async { Event::DiskFull(storage::advisory(&self.handler).await) };
         let recorded = async {
             self.handler.context.history.wait_for_unsent().await;
@@ -399,7 +405,7 @@ impl SystemService {
         }
     }
 
-    fn send_history(&self, conversation: &mut Conversation) {
+    fn send_history(&self, conversation: &mut LocalClient) {
         let context = &self.handler.context;
         let events = context.history.take_unsent();
         // While the connection is backed up, the next exchange of digests delivers the events.
@@ -410,7 +416,7 @@ impl SystemService {
 
     /// Adopts the server's latest state. If its labels have changed, publishes the statistics,
     /// which contain them.
-    async fn refresh(&mut self, conversation: &mut Conversation) -> io::Result<()> {
+    async fn refresh(&mut self, conversation: &mut LocalClient) -> io::Result<()> {
         let newest = self.handler.context.current();
         if Rc::ptr_eq(&newest, &self.handler.context) {
             return Ok(());
@@ -433,9 +439,9 @@ impl SystemService {
     }
 
     /// Connects to shard 0 and subscribes to all services.
-    async fn connect(&mut self) -> io::Result<Conversation> {
+    async fn connect(&mut self) -> io::Result<LocalClient> {
         let account = self.handler.context.server_state().options.system_account;
-        let mut conversation = Conversation::internal(&self.bells, account).await?;
+        let mut conversation = LocalClient::internal(&self.bells, account).await?;
         conversation.subscribe(&self.handler.subjects()).await?;
         self.wait_for_pong(&mut conversation).await?;
         Ok(conversation)
@@ -443,20 +449,20 @@ impl SystemService {
 
     /// Waits until the shard has handled everything sent so far. Requests that arrive in the
     /// meantime are queued.
-    async fn wait_for_pong(&mut self, conversation: &mut Conversation) -> io::Result<()> {
+    async fn wait_for_pong(&mut self, conversation: &mut LocalClient) -> io::Result<()> {
         conversation.ping().await?;
         loop {
             match conversation.hear().await? {
-                Heard::Pong => return Ok(()),
-                Heard::Message(message) => self.admit(message, conversation),
-                Heard::Written | Heard::Info(_) => {}
-                Heard::Error(text) => return Err(io::Error::other(text)),
+                ClientEvent::Pong => return Ok(()),
+                ClientEvent::Message(message) => self.admit(message, conversation),
+                ClientEvent::Written | ClientEvent::Info(_) => {}
+                ClientEvent::Error(text) => return Err(io::Error::other(text)),
             }
         }
     }
 
     /// Queues a request, or rejects it.
-    fn admit(&mut self, message: ReceivedMessage, conversation: &mut Conversation) {
+    fn admit(&mut self, message: ReceivedMessage, conversation: &mut LocalClient) {
         let Some(service) = self.handler.service(&message) else {
             return;
         };
@@ -493,16 +499,16 @@ impl SystemService {
         if let Err((_, message)) = queues.add((service, message), context.system_account()) {
             self.handler
                 .envelope
-                .count_refusal(envelope::SystemRefusal::Busy, "");
+                .count_refusal(envelope::SystemRejection::Busy, "");
             self.refusals += 1;
-            self.log_refusals();
+            self.log_rejections();
             if conversation.unwritten() < UNWRITTEN_REFUSALS_MAX && !message.reply.is_empty() {
-                conversation.publish_later(&message.reply, UNAVAILABLE, b"");
+                conversation.queue_publish(&message.reply, UNAVAILABLE, b"");
             }
         }
     }
 
-    fn log_refusals(&mut self) {
+    fn log_rejections(&mut self) {
         let now = self.handler.context.clock();
         if self.refusals_logged_at > Now::ZERO
             && now.since(self.refusals_logged_at) < REFUSALS_LOGGED_EVERY
@@ -517,34 +523,36 @@ impl SystemService {
 
     /// Starts building the next responses, unless too many earlier ones are still unread by the
     /// shard.
-    fn make_answers(&mut self, conversation: &Conversation) {
+    fn start_responses(&mut self, conversation: &LocalClient) {
         if conversation.unwritten() >= UNWRITTEN_MAX {
             return;
         }
-        if !self.is_busy[Asker::Operator as usize]
+        if !self.is_busy[RequesterClass::Operator as usize]
             && let Some(request) = self.waiting.next_of_operators()
         {
-            self.make_answer(Asker::Operator, request);
+            self.start_response(RequesterClass::Operator, request);
         }
-        if !self.is_busy[Asker::Account as usize]
+        if !self.is_busy[RequesterClass::Account as usize]
             && let Some(request) = self.waiting.next_of_accounts()
         {
-            self.make_answer(Asker::Account, request);
+            self.start_response(RequesterClass::Account, request);
         }
-        if !self.is_busy[Asker::Flush as usize] {
+        if !self.is_busy[RequesterClass::Flush as usize] {
             self.flush();
         }
     }
 
     /// Spawns a task for the next step of token synchronization.
     fn sync_tokens(&mut self) {
-        let is_busy = &mut self.is_busy[Asker::TokenSync as usize];
+        let is_busy = &mut self.is_busy[RequesterClass::TokenSync as usize];
         if !*is_busy && let Some(step) = self.token_sync.next_step(&self.handler) {
             *is_busy = true;
             let handler = Rc::clone(&self.handler);
             let answered = self.answered.clone();
             // The services may have stopped.
-            spawn_local(async move { answered.send((Asker::TokenSync, step.run(&handler).await)) });
+            spawn_local(async move {
+                answered.send((RequesterClass::TokenSync, step.run(&handler).await))
+            });
         }
     }
 
@@ -559,7 +567,7 @@ impl SystemService {
         if requests.is_empty() {
             return;
         }
-        self.is_busy[Asker::Flush as usize] = true;
+        self.is_busy[RequesterClass::Flush as usize] = true;
         let context = Rc::clone(&self.handler.context);
         let answered = self.answered.clone();
         spawn_local(async move {
@@ -570,13 +578,13 @@ impl SystemService {
                     answer.headers = UNAVAILABLE.to_vec();
                 }
                 // The services may have stopped.
-                let _ = answered.send((Asker::Flush, Some(answer)));
+                let _ = answered.send((RequesterClass::Flush, Some(answer)));
             }
         });
     }
 
     /// Spawns a task that builds a response.
-    fn make_answer(&mut self, asker: Asker, (service, message): Request) {
+    fn start_response(&mut self, asker: RequesterClass, (service, message): Request) {
         self.is_busy[asker as usize] = true;
         // A statistics request without a reply subject makes the server publish them to all
         // subscribers.
@@ -602,11 +610,11 @@ impl SystemService {
     async fn announce(
         &mut self,
         announcement: Announcement,
-        conversation: &mut Conversation,
+        conversation: &mut LocalClient,
     ) -> io::Result<()> {
         // A shutdown is not necessarily planned: it also follows a fatal error.
         if announcement.departure != Departure::Shutdown {
-            trouble_notes::tell_of_stop(&self.handler.context, conversation);
+            trouble_notes::announce_planned_stop(&self.handler.context, conversation);
         }
         let context = Rc::clone(&self.handler.context);
         context.log_lost_work();
@@ -631,7 +639,7 @@ impl SystemService {
     fn due_in(&self) -> Duration {
         let now = self.handler.context.clock();
         let next_at = self.cadence.next_at().min(self.heartbeat.next_at());
-        let syncs_at = if self.is_busy[Asker::TokenSync as usize] {
+        let syncs_at = if self.is_busy[RequesterClass::TokenSync as usize] {
             Now::NEVER
         } else {
             self.token_sync.next_at()
@@ -639,7 +647,7 @@ impl SystemService {
         next_at.min(self.cluster.next_at()).min(syncs_at).since(now)
     }
 
-    async fn publish_due_events(&mut self, conversation: &mut Conversation) -> io::Result<()> {
+    async fn publish_due_events(&mut self, conversation: &mut LocalClient) -> io::Result<()> {
         let now = self.handler.context.clock();
         let due = self.cluster.work(&self.handler, conversation).await;
         if due.has_newcomer {
@@ -678,7 +686,7 @@ impl SystemService {
     }
 
     /// Publishes the server's statistics, if they have subscribers.
-    async fn publish_statistics(&self, conversation: &mut Conversation) -> io::Result<()> {
+    async fn publish_statistics(&self, conversation: &mut LocalClient) -> io::Result<()> {
         let subject = self.statistics_subject();
         let wanted = self
             .handler
@@ -696,10 +704,10 @@ impl SystemService {
     async fn publish_accounts(
         &mut self,
         accounts: &[AccountId],
-        conversation: &mut Conversation,
+        conversation: &mut LocalClient,
     ) -> io::Result<()> {
         let context = Rc::clone(&self.handler.context);
-        for (account, stat) in self.figures_wanted(&context, accounts).await {
+        for (account, stat) in self.wanted_stats(&context, accounts).await {
             self.publish_account(account, &stat, conversation).await?;
         }
         Ok(())
@@ -710,12 +718,12 @@ impl SystemService {
     async fn publish_changes(
         &mut self,
         changes: &[Counted],
-        conversation: &mut Conversation,
+        conversation: &mut LocalClient,
     ) -> io::Result<()> {
         let accounts: BTreeSet<AccountId> = changes.iter().map(|one| one.account).collect();
         let accounts: Vec<AccountId> = accounts.into_iter().collect();
         let context = Rc::clone(&self.handler.context);
-        let mut stats = self.figures_wanted(&context, &accounts).await;
+        let mut stats = self.wanted_stats(&context, &accounts).await;
         for Counted { account, clients } in changes {
             if let Some(stat) = stats.get_mut(account) {
                 stat.count(u64::from(*clients));
@@ -726,7 +734,7 @@ impl SystemService {
     }
 
     /// Returns the statistics of those `accounts` whose events have subscribers.
-    async fn figures_wanted<'s>(
+    async fn wanted_stats<'s>(
         &mut self,
         context: &'s MonitorContext,
         accounts: &[AccountId],
@@ -754,7 +762,7 @@ impl SystemService {
         &self,
         account: AccountId,
         stat: &AccountStat<'_>,
-        conversation: &mut Conversation,
+        conversation: &mut LocalClient,
     ) -> io::Result<()> {
         let event = self.handler.account_event(stat);
         for subject in self.subjects_of(account) {
@@ -783,7 +791,7 @@ impl SystemService {
     }
 }
 
-fn publish(publication: Option<Publication>, conversation: &mut Conversation) {
+fn publish(publication: Option<Publication>, conversation: &mut LocalClient) {
     if let Some(Publication {
         subject,
         reply,
@@ -794,8 +802,8 @@ fn publish(publication: Option<Publication>, conversation: &mut Conversation) {
     }) = publication
     {
         for body in before {
-            conversation.publish_later(&subject, b"", &body);
+            conversation.queue_publish(&subject, b"", &body);
         }
-        conversation.request_later(&subject, &reply, &headers, &body);
+        conversation.queue_request(&subject, &reply, &headers, &body);
     }
 }

@@ -13,7 +13,7 @@ use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::{Level, Record};
 use trunkline_disk::silences_file;
 use trunkline_monitor::MonitorContext;
-use trunkline_monitor::troubles::silences::{Silence, SilenceOrder};
+use trunkline_monitor::troubles::silences::{Silence, SilenceRequest};
 use trunkline_net::conversation::ReceivedMessage;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::auth::Operation;
@@ -29,7 +29,7 @@ static WAITING: Semaphore = Semaphore::const_new(1);
 
 pub(super) async fn answer(handler: &RequestHandler, message: &ReceivedMessage) -> Publication {
     let context = &handler.context;
-    let (content, for_peers) = match carry_out(context, message).await {
+    let (content, for_peers) = match apply_silence(context, message).await {
         Ok(silence) => {
             let saving = spawn_local(save(Rc::clone(context)));
             let is_stored = matches!(timeout(SAVED_WITHIN, saving).await, Ok(Ok(true)));
@@ -46,14 +46,17 @@ pub(super) async fn answer(handler: &RequestHandler, message: &ReceivedMessage) 
     }
 }
 
-async fn carry_out(context: &MonitorContext, message: &ReceivedMessage) -> Result<Silence, String> {
-    let order: SilenceOrder =
+async fn apply_silence(
+    context: &MonitorContext,
+    message: &ReceivedMessage,
+) -> Result<Silence, String> {
+    let order: SilenceRequest =
         serde_json::from_slice(&message.body).map_err(|error| format!("invalid JSON: {error}"))?;
     let requester = requester(&message.headers).map_err(|()| "the requester is unknown")?;
     // The server has put the account into the subject.
     let account = message.subject.rsplit('.').next().unwrap_or_default();
     if account != context.system_account() && context.server_state().info.auth_required {
-        check_right(context, account, &requester, &order).await?;
+        check_may_silence(context, account, &requester, &order).await?;
     }
 
     let silence = context
@@ -76,11 +79,11 @@ async fn carry_out(context: &MonitorContext, message: &ReceivedMessage) -> Resul
 /// Requires the permission to delete the stream, which would end its alerts anyway. `Explain` does
 /// not look up the stream, so the user's session has already checked a narrowed grant
 /// (`Judge::silence`).
-async fn check_right(
+async fn check_may_silence(
     context: &MonitorContext,
     account: &str,
     requester: &ClientInfo,
-    order: &SilenceOrder,
+    order: &SilenceRequest,
 ) -> Result<(), String> {
     // The permissions of a user who came through an import apply to a different account.
     if order.account != account || requester.account != account || order.stream.is_empty() {

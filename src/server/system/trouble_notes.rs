@@ -9,7 +9,7 @@ use std::rc::Rc;
 use trunkline_monitor::MonitorContext;
 use trunkline_monitor::events::Digest;
 use trunkline_monitor::troubles::silences::Silence;
-use trunkline_net::conversation::Conversation;
+use trunkline_net::conversation::LocalClient;
 
 pub(super) const SUBJECT: &str = "$SYS._CONSOLE.NOTES";
 
@@ -56,24 +56,24 @@ impl TroubleNotes {
         }
     }
 
-    pub(super) fn send(mut self, context: &MonitorContext, conversation: &mut Conversation) {
+    pub(super) fn send(mut self, context: &MonitorContext, conversation: &mut LocalClient) {
         let state = context.server_state();
         if state.options.cluster.is_some() {
             self.cluster.clone_from(&state.info.topology.cluster);
-            conversation.publish_later(SUBJECT, b"", &json(&self));
+            conversation.queue_publish(SUBJECT, b"", &json(&self));
         }
     }
 }
 
 /// Announces that this server is starting a planned stop.
-pub(super) fn tell_of_stop(context: &MonitorContext, conversation: &mut Conversation) {
+pub(super) fn announce_planned_stop(context: &MonitorContext, conversation: &mut LocalClient) {
     let state = context.server_state();
     if state.options.cluster.is_none() {
         return;
     }
     let info = &state.info;
     let mut restarts = context.trends.restarts.borrow_mut();
-    restarts.note_stop(&info.server_name, &info.server_id, context.clock());
+    restarts.record_stop(&info.server_name, &info.server_id, context.clock());
     let notes = TroubleNotes {
         stopping: Some([info.server_name.clone(), info.server_id.clone()]),
         ..TroubleNotes::default()
@@ -82,7 +82,7 @@ pub(super) fn tell_of_stop(context: &MonitorContext, conversation: &mut Conversa
 }
 
 /// Sends a newly joined server the state that it has missed.
-pub(super) fn greet(context: &MonitorContext, conversation: &mut Conversation) {
+pub(super) fn greet(context: &MonitorContext, conversation: &mut LocalClient) {
     history::send_digest(context, conversation);
     let returned = context.trends.restarts.borrow().returned(context.clock());
     if !returned.is_empty() {
@@ -104,7 +104,7 @@ pub(super) fn greet(context: &MonitorContext, conversation: &mut Conversation) {
 }
 
 /// Handles the notes of another server. Invalid messages are ignored.
-pub(super) fn hear(body: &[u8], context: &Rc<MonitorContext>, conversation: &mut Conversation) {
+pub(super) fn hear(body: &[u8], context: &Rc<MonitorContext>, conversation: &mut LocalClient) {
     let info = &context.server_state().info;
     let notes = serde_json::from_slice::<TroubleNotes>(body).ok();
     let Some(notes) = notes.filter(|it| it.cluster == info.topology.cluster) else {
@@ -123,10 +123,10 @@ pub(super) fn hear(body: &[u8], context: &Rc<MonitorContext>, conversation: &mut
 
     let mut restarts = context.trends.restarts.borrow_mut();
     if let Some([name, id]) = &notes.stopping {
-        restarts.note_stop(name, id, context.clock());
+        restarts.record_stop(name, id, context.clock());
     }
     if notes.returned.contains(&info.server_name) {
-        restarts.note_own_return(&info.server_name, context.clock());
+        restarts.record_own_return(&info.server_name, context.clock());
     }
     if silences::merge(context, notes.silences) {
         tokio::task::spawn_local(silences::save(Rc::clone(context)));

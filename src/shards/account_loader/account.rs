@@ -9,7 +9,7 @@ use std::time::Duration;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{self, Mappings};
 use trunkline_configuration::claims::{self, Activation, Kind, ResponseType, Signed, Token};
-use trunkline_configuration::config::crossings::{Crossings, Imports, Resolved, Wanted};
+use trunkline_configuration::config::crossings::{ExportIndex, Imports, Resolved, Wanted};
 use trunkline_configuration::config::jetstream::map_default_domain;
 use trunkline_configuration::config::{Jetstream, Options, shown, subjects};
 use trunkline_configuration::model::{
@@ -20,14 +20,14 @@ use trunkline_configuration::model::{
 use trunkline_routing::account::importable_system_services;
 
 /// Builds one account, leaving the others unchanged.
-pub(super) struct Maker<'a> {
+pub(super) struct AccountBuilder<'a> {
     pub(super) id: AccountId,
     pub(super) token: &'a Arc<TrustedAccount>,
     /// All accounts by ID, and their IDs by public nkey.
     pub(super) accounts: &'a mut [Account],
     pub(super) ids: &'a HashMap<String, AccountId>,
-    pub(super) crossings: &'a mut Crossings,
-    pub(super) promised: &'a mut super::promised::Promised,
+    pub(super) crossings: &'a mut ExportIndex,
+    pub(super) promised: &'a mut super::promised::ReservedStorage,
     /// In seconds since the Unix epoch.
     pub(super) now: i64,
 }
@@ -35,7 +35,7 @@ pub(super) struct Maker<'a> {
 /// Seconds before retrying an exporter that was not found.
 const RETRY_SECONDS: i64 = 30;
 
-impl Maker<'_> {
+impl AccountBuilder<'_> {
     /// Builds the account with its exports, but without imports.
     pub(super) fn without_imports(&mut self, options: &Options) {
         let had = self.account().jetstream;
@@ -66,7 +66,7 @@ impl Maker<'_> {
             let of_domain = options
                 .jetstream
                 .iter()
-                .flat_map(Jetstream::mappings_of_domain);
+                .flat_map(Jetstream::domain_mappings);
             self.account().mappings.extend(of_domain);
         } else if let Some(jetstream) = &options.jetstream
             && self.id == options.system_account
@@ -76,7 +76,7 @@ impl Maker<'_> {
         let joined = options.joined_domain.as_ref();
         let joined = joined.filter(|_| self.id != options.system_account);
         map_default_domain(self.account(), &options.default_js_domains, joined);
-        self.crossings.renew_effort();
+        self.crossings.reset_effort();
         self.add_exports();
         if self.id == options.system_account && !options.no_system_account {
             self.add_system_exports();
@@ -85,7 +85,7 @@ impl Maker<'_> {
 
     /// Adds the imports. Returns the next time at which they may resolve differently.
     pub(super) fn add_imports(&mut self, imports: &mut Imports, options: &Options) -> Option<i64> {
-        self.crossings.renew_effort();
+        self.crossings.reset_effort();
         let mut resolved = Vec::new();
         let mut refused = Vec::new();
         let mut times = Vec::new();

@@ -3,13 +3,13 @@
 //! A new JWT rebuilds its own account. It rebuilds that account's importers only if the exports or
 //! signing keys changed.
 
-use super::account::Maker;
-use super::promised::Promised;
+use super::account::AccountBuilder;
+use super::promised::ReservedStorage;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 use trunkline_configuration::config::Options;
-use trunkline_configuration::config::crossings::{Crossings, Imports};
+use trunkline_configuration::config::crossings::{ExportIndex, Imports};
 use trunkline_configuration::model::{Account, TrustedAccount};
 
 #[derive(Debug)]
@@ -19,9 +19,9 @@ pub(super) struct Loaded {
     ids: HashMap<String, AccountId>,
     /// The importers of each account, by the exporter's key. The exporter need not be loaded.
     importers: HashMap<String, BTreeSet<AccountId>>,
-    crossings: Crossings,
+    crossings: ExportIndex,
     imports: Imports,
-    promised: Promised,
+    promised: ReservedStorage,
     /// Accounts to rebuild, each with the version that the shards currently have.
     outdated: BTreeMap<AccountId, Account>,
     /// The times at which imports may resolve differently, indexed by time and by account.
@@ -36,9 +36,9 @@ impl Loaded {
             accounts: options.accounts.clone(),
             ids: names.zip((0..).map(AccountId)).collect(),
             importers: HashMap::new(),
-            crossings: Crossings::new(!options.no_system_account),
+            crossings: ExportIndex::new(!options.no_system_account),
             imports: Imports::default(),
-            promised: Promised::default(),
+            promised: ReservedStorage::default(),
             outdated: BTreeMap::new(),
             timers: BTreeSet::new(),
             timer_of: BTreeMap::new(),
@@ -153,8 +153,8 @@ impl Loaded {
         id: AccountId,
         token: &'a Arc<TrustedAccount>,
         now: i64,
-    ) -> (Maker<'a>, &'a mut Imports) {
-        let maker = Maker {
+    ) -> (AccountBuilder<'a>, &'a mut Imports) {
+        let maker = AccountBuilder {
             id,
             token,
             accounts: &mut self.accounts,

@@ -149,12 +149,12 @@ impl<W> AccountLoader<W> {
 
     /// Gives the system account a placeholder JWT. The resolver is queried for the real one every
     /// second.
-    pub fn stand_in_for(&mut self, key: &str) {
+    pub fn use_placeholder_for(&mut self, key: &str) {
         self.loaded.set(key, Some(TrustedAccount::stand_in(key)));
         self.stand_in = Some((key.to_owned(), self.now.saturating_add(1)));
     }
 
-    pub fn has_stand_in(&self, key: &str) -> bool {
+    pub fn has_placeholder(&self, key: &str) -> bool {
         self.loaded.token(key).is_some_and(|one| one.is_stand_in())
     }
 
@@ -263,7 +263,7 @@ impl<W> AccountLoader<W> {
 
     /// Returns the next changes. All shards must have applied the previous ones.
     pub fn take_changes(&mut self, options: &Options) -> Changes<W> {
-        self.replace_stand_in();
+        self.replace_placeholder();
         if self.required_at.take_if(|at| *at <= self.now).is_some() {
             for key in std::mem::take(&mut self.required) {
                 self.require(&key);
@@ -311,11 +311,11 @@ impl<W> AccountLoader<W> {
         });
     }
 
-    fn replace_stand_in(&mut self) {
+    fn replace_placeholder(&mut self) {
         let Some((key, mut asks_at)) = self.stand_in.take() else {
             return;
         };
-        if !self.has_stand_in(&key) {
+        if !self.has_placeholder(&key) {
             let text = "System account fetched and updated".to_owned();
             return self.log.push(Record::new(Level::Info, text));
         }

@@ -7,7 +7,7 @@ use trunkline_configuration::model::JetstreamLimits;
 
 /// Reserved bytes of memory and of file storage.
 #[derive(Debug, Default)]
-pub(super) struct Promised([u128; 2]);
+pub(super) struct ReservedStorage([u128; 2]);
 
 /// An account without a limit reserves nothing.
 fn bytes(limits: Option<JetstreamLimits>) -> [u128; 2] {
@@ -15,7 +15,7 @@ fn bytes(limits: Option<JetstreamLimits>) -> [u128; 2] {
     both.map(|limit| u128::try_from(limit).unwrap_or(0))
 }
 
-impl Promised {
+impl ReservedStorage {
     /// Updates the totals for a change in an account's limits.
     ///
     /// # Errors
@@ -31,7 +31,7 @@ impl Promised {
         let now = bytes(now);
         let sums = [0, 1].map(|kind| self.0[kind].saturating_sub(before[kind]) + now[kind]);
         let has = server.map_or([u64::MAX; 2], |has| {
-            [has.promisable_memory(), has.file_store()]
+            [has.reservable_memory(), has.file_store()]
         });
         for (kind, (what, code)) in [("memory", 10028), ("storage", 10047)].iter().enumerate() {
             if server.is_some() && now[kind] > before[kind] && sums[kind] > u128::from(has[kind]) {

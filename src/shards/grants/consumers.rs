@@ -6,38 +6,38 @@
 
 use super::domains::address_in;
 use super::requests::NO_CONSUMER;
-use super::{Judge, Judged, Outlet, Pass, Ruling, Stop, refuse};
+use super::{GrantDecision, Judge, Judged, Outlet, Pass, Stop, refuse};
 use serde_json::json;
 use trunkline_configuration::model::Grants;
 use trunkline_configuration::model::Right::{self, Consume, Manage, Read, Write};
 use trunkline_jetstream::api::{Action, Call, ConsumerRequest, Kind};
 use trunkline_jetstream::config::is_asset_name;
 use trunkline_jetstream::consumer::config::{
-    AckPolicy, ConsumerConfig, DEAD_LETTER_KEY, asked_letter_subject,
+    AckPolicy, ConsumerConfig, DEAD_LETTER_KEY, raw_dead_letter_subject,
 };
 use trunkline_jetstream::errors::{BAD_REQUEST, CONSUMER_DOES_NOT_EXIST, INVALID_JSON};
 use trunkline_jetstream::json::{self, UnknownFields};
 use trunkline_jetstream::owners::OWNER_KEY;
 use trunkline_routing::auth::grants::{INBOX, stream_of_put, user_inbox};
-use trunkline_routing::auth::{AckStem, ConsumerFacts, Finding, Scope, Topic};
+use trunkline_routing::auth::{AckPrefix, Finding, InspectedConsumer, Scope, Topic};
 
 fn right_for(is_durable: bool) -> [Right; 1] {
     [if is_durable { Consume } else { Read }]
 }
 
-fn covers(grants: &Grants, stream: &str, rights: &[Right], consumer: &ConsumerFacts) -> bool {
+fn covers(grants: &Grants, stream: &str, rights: &[Right], consumer: &InspectedConsumer) -> bool {
     Scope::of(grants, stream, rights).covers_all(consumer.filters.iter().map(String::as_str))
 }
 
 /// Whether a user may see that a consumer exists.
-pub(super) fn is_visible(grants: &Grants, stream: &str, consumer: &ConsumerFacts) -> bool {
+pub(super) fn is_visible(grants: &Grants, stream: &str, consumer: &InspectedConsumer) -> bool {
     let is_open = (consumer.owner.as_ref()).map_or(consumer.is_durable, |it| *it == grants.user);
     is_open && covers(grants, stream, &right_for(consumer.is_durable), consumer)
         || covers(grants, stream, &[Manage], consumer)
 }
 
 impl<'a> Judge<'a> {
-    fn consumer(&self, stream: &str, name: &str) -> Judged<Option<&'a ConsumerFacts>> {
+    fn consumer(&self, stream: &str, name: &str) -> Judged<Option<&'a InspectedConsumer>> {
         if !is_asset_name(stream) || !is_asset_name(name) {
             return Err(Stop::Refuse(BAD_REQUEST));
         }
@@ -66,7 +66,7 @@ impl<'a> Judge<'a> {
         Ok(topic)
     }
 
-    fn check_open(&self, stream: &str, name: &str, consumer: &ConsumerFacts) -> Judged<()> {
+    fn check_open(&self, stream: &str, name: &str, consumer: &InspectedConsumer) -> Judged<()> {
         let owner = consumer.owner.as_ref();
         if !owner.map_or(consumer.is_durable, |it| *it == self.grants.user) {
             return Err(refuse(format_args!(
@@ -87,7 +87,7 @@ impl<'a> Judge<'a> {
         let [stream, name] = [address.stream, address.consumer].map(std::str::from_utf8);
         let stream = stream.ok()?;
         let name = name.ok()?;
-        let pass = match AckStem::of(subject) {
+        let pass = match AckPrefix::of(subject) {
             Some((stem, ..)) => Pass::Acks(stem),
             None => Pass::Exactly(subject.into()),
         };
@@ -96,15 +96,15 @@ impl<'a> Judge<'a> {
         let topic = has_one
             .and_then(|()| self.check_address(&address))
             .and_then(|()| self.check_use(stream, name));
-        Some(topic.map(|topic| Ruling::Pass(pass, Some(topic))))
+        Some(topic.map(|topic| GrantDecision::Pass(pass, Some(topic))))
     }
 
     /// Authorizes an info, delete, pause, unpin or reset request for a consumer.
-    pub(super) fn tend_consumer(&self, call: &Call<'_>) -> Judged {
+    pub(super) fn authorize_consumer_request(&self, call: &Call<'_>) -> Judged {
         let stream = call.stream;
         let name = call.consumer;
         if self.scope(stream, &[Manage]).is_whole {
-            return Ok(Ruling::Route);
+            return Ok(GrantDecision::Route);
         }
         let consumer = self.consumer(stream, name)?.ok_or(NO_CONSUMER)?;
         if !covers(self.grants, stream, &[Manage], consumer) {
@@ -113,7 +113,7 @@ impl<'a> Judge<'a> {
                 return Err(self.shared(stream, name));
             }
         }
-        Ok(Ruling::Route)
+        Ok(GrantDecision::Route)
     }
 
     fn shared(&self, stream: &str, name: &str) -> Stop {
@@ -142,7 +142,7 @@ impl<'a> Judge<'a> {
         self.require(manages || is_within(&rights), &rights, stream)?;
         self.check_outlets(stream, config)?;
         if !(manages || self.is_configured && self.has_local_jetstream()) {
-            self.check_unwatched_letters(stream, config)?;
+            self.check_unwatched_dead_letters(stream, config)?;
         }
         let takes_work = !config.is_durable() && config.ack_policy != AckPolicy::None;
         if takes_work && !is_within(&[Consume, Manage]) && self.is_work_queue(stream)? {
@@ -197,7 +197,7 @@ impl<'a> Judge<'a> {
         if request.pedantic {
             body["pedantic"] = json!(true);
         }
-        Ok(Ruling::Rewrite(json::write(&body)))
+        Ok(GrantDecision::Rewrite(json::write(&body)))
     }
 
     /// Checks that a consumer sends only messages that its user may read, and only to subjects that
@@ -206,7 +206,7 @@ impl<'a> Judge<'a> {
         if !config.is_worker() {
             return Err(refuse("only mirrors and sources set direct or sourcing"));
         }
-        let letters = asked_letter_subject(&config.metadata);
+        let letters = raw_dead_letter_subject(&config.metadata);
         if config.is_push() || letters.is_some() {
             let rights = [Read, Consume];
             let may_read = self.scope(stream, &rights).covers_all(config.filters());
@@ -225,8 +225,8 @@ impl<'a> Judge<'a> {
     /// Used when the stream's server cannot see this user lose its grant. The user could then keep
     /// reading the stream through the dead letters, so they must go to a subject that the user
     /// cannot read.
-    fn check_unwatched_letters(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
-        let Some(to) = asked_letter_subject(&config.metadata) else {
+    fn check_unwatched_dead_letters(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
+        let Some(to) = raw_dead_letter_subject(&config.metadata) else {
             return Ok(());
         };
         let may_read = |it: String| !self.scope(&it, &[Read, Consume]).is_empty();

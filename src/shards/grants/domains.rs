@@ -113,7 +113,7 @@ impl Judge<'_> {
 
     /// The equivalent form of a subject without a default domain: a request with the domain added,
     /// or an ack with it removed. `publish.deny` may list either form.
-    pub(super) fn other_spelling(&self, subject: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn equivalent_subject(&self, subject: &[u8]) -> Option<Vec<u8>> {
         if let Some(address) = address_in(subject) {
             address.account_hash?;
             let parts: Vec<&[u8]> = subject.splitn(5, |byte| *byte == b'.').collect();

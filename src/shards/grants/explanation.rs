@@ -12,7 +12,7 @@ use trunkline_configuration::model::{AssetGrant, AssetKind, Right};
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_routing::account::{Account, Accounts};
 use trunkline_routing::auth::grants::{is_whole, stream_of_put};
-use trunkline_routing::auth::{self, AckStem, Explanation, Identity, Operation, Topic};
+use trunkline_routing::auth::{self, AckPrefix, Explanation, Identity, Operation, Topic};
 
 /// Explains an operation of any user in its `account`. Permissions apply to the subject after the
 /// account's mappings.
@@ -138,7 +138,7 @@ fn grant_for<'a>(
     };
     if let Some(call) = call {
         return on(call.stream, rights_for(call));
-    } else if let Some((_, stream, _)) = AckStem::of(subject) {
+    } else if let Some((_, stream, _)) = AckPrefix::of(subject) {
         return on(stream, &[Right::Consume, Right::Read]);
     } else if let Some(stream) = stream_of_put(subject) {
         return on(&stream, &[Right::Write]);

@@ -11,7 +11,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_jetstream::errors::{ApiError, CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
 use trunkline_jetstream::owners::OWNER_KEY;
-use trunkline_routing::auth::{ConsumerFacts, Finding, Inquiry, StreamFacts, Topic};
+use trunkline_routing::auth::{Finding, Inquiry, InspectedConsumer, InspectedStream, Topic};
 
 const RENEWED_AFTER: Duration = Duration::from_secs(5);
 const VALID_FOR: Duration = Duration::from_secs(30);
@@ -21,7 +21,7 @@ const TEXT_BYTES_MAX: usize = 2048;
 
 /// A cache of the streams and consumers that a shard's users have recently used.
 #[derive(Debug, Default)]
-pub struct RecentFacts(BTreeMap<(AccountId, Topic), Fact>);
+pub struct AssetInfoCache(BTreeMap<(AccountId, Topic), Fact>);
 
 #[derive(Debug)]
 struct Fact {
@@ -36,7 +36,7 @@ impl Fact {
     }
 }
 
-impl RecentFacts {
+impl AssetInfoCache {
     pub(super) fn get(&self, account: AccountId, topic: &Topic, now: Now) -> Option<&Finding> {
         self.0.get(&(account, topic.clone()))?.valid(now)
     }
@@ -45,7 +45,7 @@ impl RecentFacts {
         &self,
         account: AccountId,
         now: Now,
-    ) -> impl Iterator<Item = &StreamFacts> {
+    ) -> impl Iterator<Item = &InspectedStream> {
         let [first, end] =
             [Topic::Stream, Topic::StreamOf].map(|topic| (account, topic(String::new())));
         self.0
@@ -135,7 +135,7 @@ pub fn finding_in(topic: &Topic, bytes: &[u8]) -> Finding {
     }
     let config = &info["config"];
     let others = ["mirror", "sources", "subject_transform"];
-    Finding::Stream(StreamFacts {
+    Finding::Stream(InspectedStream {
         name: config["name"].as_str().unwrap_or_default().to_owned(),
         subjects: texts(&config["subjects"]).collect(),
         has_other_subjects: others.iter().any(|key| !config[*key].is_null()),
@@ -144,7 +144,7 @@ pub fn finding_in(topic: &Topic, bytes: &[u8]) -> Finding {
     })
 }
 
-pub(super) fn consumer_in(info: &Value) -> ConsumerFacts {
+pub(super) fn consumer_in(info: &Value) -> InspectedConsumer {
     let config = &info["config"];
     let text = |value: &Value| {
         value
@@ -153,7 +153,7 @@ pub(super) fn consumer_in(info: &Value) -> ConsumerFacts {
             .map(str::to_owned)
     };
     let filter = text(&config["filter_subject"]);
-    ConsumerFacts {
+    InspectedConsumer {
         is_durable: text(&config["durable_name"]).is_some(),
         has_acks: config["ack_policy"] != "none",
         filters: texts(&config["filter_subjects"]).chain(filter).collect(),

@@ -58,7 +58,7 @@ use trunkline_routing::auth::{Finding, Permissions, Scope, Topic};
 
 pub use domains::{AckRoute, api_of, without_domain};
 pub use explanation::explain;
-pub use facts::{RecentFacts, finding_in, first_stream_in};
+pub use facts::{AssetInfoCache, finding_in, first_stream_in};
 pub use listing::Listing;
 pub use outlets::Outlet;
 pub use owners::ConfiguredOwners;
@@ -77,7 +77,7 @@ pub struct Attempt<'a> {
 
 /// How an allowed message is handled.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ruling {
+pub enum GrantDecision {
     /// Forward the message unchanged.
     Route,
     /// Forward it, and allow further messages with matching subjects. The decision depends on the
@@ -97,7 +97,7 @@ pub enum Stop {
     Refuse(ApiError),
 }
 
-type Judged<T = Ruling> = Result<T, Stop>;
+type Judged<T = GrantDecision> = Result<T, Stop>;
 
 /// Authorizes the messages of one user with grants, using what is known about its account's
 /// streams.
@@ -113,7 +113,7 @@ pub struct Judge<'a> {
     pub is_configured: bool,
     /// The results of the JetStream lookups made for this message.
     pub asked: &'a [(Topic, Finding)],
-    pub recent: Option<(&'a RecentFacts, AccountId, Now)>,
+    pub recent: Option<(&'a AssetInfoCache, AccountId, Now)>,
 }
 
 impl<'a> Judge<'a> {
@@ -173,12 +173,12 @@ impl<'a> Judge<'a> {
         let denied = &self.permissions.written().publish.deny;
         let may_reach_more = || {
             subject != attempt.subject
-                || !denied.is_empty() && self.other_spelling(subject).is_some()
+                || !denied.is_empty() && self.equivalent_subject(subject).is_some()
                 || is_of_jetstream(subject) && self.imports_jetstream()
         };
         Ok(match ruling {
-            Ruling::Pass(pass, topic) if may_reach_more() || pass.overlaps_any(denied) => {
-                Ruling::Pass(Pass::Exactly(attempt.subject.into()), topic)
+            GrantDecision::Pass(pass, topic) if may_reach_more() || pass.overlaps_any(denied) => {
+                GrantDecision::Pass(Pass::Exactly(attempt.subject.into()), topic)
             }
             ruling => ruling,
         })
@@ -190,7 +190,11 @@ impl<'a> Judge<'a> {
         let plain =
             without_domain(subject, self.account).map_or(Cow::Borrowed(subject), Cow::Owned);
         let is_denied = |it: &[u8]| self.permissions.denies_publish(it);
-        if is_denied(&plain) || self.other_spelling(&plain).is_some_and(|it| is_denied(&it)) {
+        if is_denied(&plain)
+            || self
+                .equivalent_subject(&plain)
+                .is_some_and(|it| is_denied(&it))
+        {
             return Err(refuse("publish.deny has this subject"));
         }
         // Such an ack gets its own account's hash, so it cannot leave the account.

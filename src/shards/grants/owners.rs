@@ -7,7 +7,7 @@ use trunkline_base::subject::INBOX_PREFIX;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::Right::{Consume, Manage, Read};
 use trunkline_jetstream::config::{Retention, StreamConfig};
-use trunkline_jetstream::consumer::config::{ConsumerConfig, asked_letter_subject};
+use trunkline_jetstream::consumer::config::{ConsumerConfig, raw_dead_letter_subject};
 use trunkline_jetstream::errors::ApiError;
 use trunkline_jetstream::owners::Owners;
 use trunkline_routing::account::Accounts;
@@ -34,7 +34,7 @@ impl Owners for ConfiguredOwners {
                 .deliver_subject
                 .as_bytes()
                 .starts_with(INBOX_PREFIX);
-        if is_for_inbox && asked_letter_subject(&consumer.metadata).is_none() {
+        if is_for_inbox && raw_dead_letter_subject(&consumer.metadata).is_none() {
             return Ok(());
         }
         let known = self.directory.configured(user).and_then(|(_, identity)| {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use trunkline_base::bytes::{behind, count_dots, same};
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{Pattern, covers, intersection};
-use trunkline_routing::auth::AckStem;
+use trunkline_routing::auth::AckPrefix;
 
 const PASSES_MAX: usize = 8;
 const VALID_FOR: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ pub enum Pass {
     /// The subjects with this prefix and exactly one more token.
     JustBelow(Box<[u8]>),
     Matching(Box<[u8]>),
-    Acks(AckStem),
+    Acks(AckPrefix),
 }
 
 #[derive(Debug, Default)]

@@ -1,14 +1,14 @@
 //! Authorizes publishes by users with grants: their subjects, and the headers that a stream acts
 //! on. *Control path*, except for [`is_plain_envelope`].
 
-use super::{Judge, Judged, Outlet, Pass, Ruling, refuse};
+use super::{GrantDecision, Judge, Judged, Outlet, Pass, refuse};
 use trunkline_base::subject::{INBOX_PREFIX, Pattern, covers, intersection, is_publishable};
 use trunkline_configuration::model::{AssetKind, Right};
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::grants::{
     USER_INFO, is_of_jetstream, is_ordinary, is_whole, stream_of_put, written_pattern,
 };
-use trunkline_routing::auth::{Finding, StreamFacts, Topic};
+use trunkline_routing::auth::{Finding, InspectedStream, Topic};
 
 /// Maximum number of `publish.allow` entries that are searched for the pattern of a pass.
 const ENTRIES_SEARCHED: usize = 64;
@@ -18,12 +18,12 @@ const ENTRIES_SEARCHED: usize = 64;
 #[inline(always)]
 pub fn is_plain_envelope(reply: &[u8], headers: &[u8], private_inbox: &[u8]) -> bool {
     (reply.is_empty() || reply.starts_with(INBOX_PREFIX) || reply.starts_with(private_inbox))
-        && (headers.is_empty() || !has_order(headers))
+        && (headers.is_empty() || !has_rollup_or_schedule(headers))
 }
 
 /// Whether the headers instruct a stream to change other messages (rollups and schedules).
 #[inline(never)]
-fn has_order(headers: &[u8]) -> bool {
+fn has_rollup_or_schedule(headers: &[u8]) -> bool {
     memchr::memchr_iter(b'\n', headers).any(|feed| {
         let name = headers[feed + 1..]
             .strip_prefix(b"Nats-")
@@ -44,7 +44,7 @@ impl Judge<'_> {
             } else {
                 Pass::Exactly(subject.into())
             };
-            Ok(Ruling::Pass(pass, topic))
+            Ok(GrantDecision::Pass(pass, topic))
         };
         if subject.starts_with(b"_STAN.") {
             return Err(refuse("NATS Streaming is closed to users with grants"));
@@ -61,7 +61,7 @@ impl Judge<'_> {
             };
             return match entries.take(ENTRIES_SEARCHED).find(has_it) {
                 Some(entry) => pass(entry, None),
-                None => Ok(Ruling::Pass(Pass::Exactly(subject.into()), None)),
+                None => Ok(GrantDecision::Pass(Pass::Exactly(subject.into()), None)),
             };
         }
         if let Some(stream) = stream_of_put(subject) {
@@ -102,7 +102,7 @@ impl Judge<'_> {
         let (true, Ok(text)) = (is_possible, std::str::from_utf8(subject)) else {
             return Ok(None);
         };
-        let pattern_in = |stream: &StreamFacts| {
+        let pattern_in = |stream: &InspectedStream| {
             let pattern = stream
                 .subjects
                 .iter()

@@ -3,7 +3,7 @@
 //! The admission table has the right that a request needs on its stream. The exhaustive match here
 //! adds the checks that depend on its body.
 
-use super::{Judge, Judged, Pass, Ruling, refuse};
+use super::{GrantDecision, Judge, Judged, Pass, refuse};
 use trunkline_configuration::model::AssetKind;
 use trunkline_configuration::model::Right::{self, Manage, Read, Write};
 use trunkline_jetstream::api::{Call, Kind};
@@ -29,9 +29,9 @@ impl Judge<'_> {
         let has_one = rights.is_empty() || !self.scope(stream, rights).is_empty();
         self.require(has_one, rights, stream)?;
         match call.kind {
-            Kind::AccountInfo => Ok(Ruling::Route),
+            Kind::AccountInfo => Ok(GrantDecision::Route),
             Kind::ConsumerNames | Kind::ConsumerList if self.scope(stream, &[Manage]).is_whole => {
-                Ok(Ruling::Route)
+                Ok(GrantDecision::Route)
             }
             Kind::StreamNames | Kind::StreamList | Kind::ConsumerNames | Kind::ConsumerList => {
                 self.list(subject, body)
@@ -41,19 +41,22 @@ impl Judge<'_> {
             Kind::DirectGetLast => self.get_last(call, subject),
             Kind::ConsumerNext => {
                 let topic = self.check_use(stream, call.consumer)?;
-                Ok(Ruling::Pass(Pass::Exactly(subject.into()), Some(topic)))
+                Ok(GrantDecision::Pass(
+                    Pass::Exactly(subject.into()),
+                    Some(topic),
+                ))
             }
             Kind::ConsumerCreate | Kind::DurableCreate => self.create_consumer(call, body),
             Kind::ConsumerInfo
             | Kind::ConsumerDelete
             | Kind::ConsumerPause
             | Kind::ConsumerUnpin
-            | Kind::ConsumerReset => self.tend_consumer(call),
+            | Kind::ConsumerReset => self.authorize_consumer_request(call),
             Kind::StreamCreate | Kind::StreamUpdate => self.define_stream(stream, body),
             Kind::StreamPurge => self.purge(stream, body),
-            Kind::StreamDelete | Kind::MessageDelete | Kind::OfCluster => {
-                self.check_manages_all(stream).map(|()| Ruling::Route)
-            }
+            Kind::StreamDelete | Kind::MessageDelete | Kind::OfCluster => self
+                .check_manages_all(stream)
+                .map(|()| GrantDecision::Route),
             Kind::Backup => self.snapshot(stream, body),
             Kind::Restore => Err(refuse(
                 "a user with grants cannot restore a backup, whose settings cannot be checked",
@@ -67,7 +70,7 @@ impl Judge<'_> {
     fn list(&self, subject: &[u8], body: &[u8]) -> Judged {
         let subject = String::from_utf8_lossy(subject).into_owned();
         match self.ask(Topic::List(subject, body.to_vec()))? {
-            Some(Finding::Page(page)) => Ok(Ruling::Answer(page.clone())),
+            Some(Finding::Page(page)) => Ok(GrantDecision::Answer(page.clone())),
             _ => Err(super::Stop::Refuse(STREAM_NOT_FOUND)),
         }
     }
@@ -78,7 +81,7 @@ impl Judge<'_> {
         if let Some(rest) = subject.strip_prefix(b"$JS.SNAPSHOT.ACK.") {
             let stream = rest.split(|byte| *byte == b'.').next().unwrap_or_default();
             self.check_snapshot(&String::from_utf8_lossy(stream))?;
-            return Ok(Ruling::Route);
+            return Ok(GrantDecision::Route);
         }
         self.acknowledge(subject).unwrap_or_else(|| {
             Err(refuse(

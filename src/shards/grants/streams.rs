@@ -2,7 +2,7 @@
 
 use super::bodies::{options, read, with_field};
 use super::imports::pattern_of;
-use super::{Judge, Judged, Outlet, Pass, Ruling, Stop, refuse};
+use super::{GrantDecision, Judge, Judged, Outlet, Pass, Stop, refuse};
 use serde::Deserialize;
 use serde_json::json;
 use trunkline_base::subject::{Pattern, covers, intersection};
@@ -15,10 +15,10 @@ use trunkline_jetstream::config::{StreamConfig, StreamSource, is_asset_name};
 use trunkline_jetstream::errors::BAD_REQUEST;
 use trunkline_jetstream::owners::OWNER_KEY;
 use trunkline_routing::auth::grants::{is_ordinary, user_inbox};
-use trunkline_routing::auth::{Finding, Scope, StreamFacts, Topic};
+use trunkline_routing::auth::{Finding, InspectedStream, Scope, Topic};
 
 impl<'a> Judge<'a> {
-    fn stream(&self, name: &str) -> Judged<Option<&'a StreamFacts>> {
+    fn stream(&self, name: &str) -> Judged<Option<&'a InspectedStream>> {
         if !is_asset_name(name) {
             return Err(Stop::Refuse(BAD_REQUEST));
         }
@@ -39,7 +39,7 @@ impl<'a> Judge<'a> {
         let rights = [Read, Consume, Manage];
         let may_see = filter.is_empty() || self.scope(stream, &rights).covers(filter.as_bytes());
         self.require(may_see, &rights, stream)
-            .map(|()| Ruling::Route)
+            .map(|()| GrantDecision::Route)
     }
 
     /// The subjects that get requests may read. A writer of objects may read their metadata.
@@ -70,7 +70,7 @@ impl<'a> Judge<'a> {
             patterns.find(|pattern| covers(pattern, call.rest))
         };
         let pattern = pattern.ok_or_else(|| self.lacks(&[Read], call.stream))?;
-        Ok(Ruling::Pass(
+        Ok(GrantDecision::Pass(
             Pass::of_pattern(&[head, pattern].concat()),
             None,
         ))
@@ -81,7 +81,7 @@ impl<'a> Judge<'a> {
     pub(super) fn get(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> Judged {
         let scope = self.readable(call.stream);
         if scope.is_whole {
-            return Ok(Ruling::Pass(Pass::Exactly(subject.into()), None));
+            return Ok(GrantDecision::Pass(Pass::Exactly(subject.into()), None));
         }
         let wanted: MessageRequest = read(body)?;
         let is_within = match (&*wanted.last, &*wanted.next, &wanted.multi_last[..]) {
@@ -95,7 +95,7 @@ impl<'a> Judge<'a> {
             _ => false,
         };
         self.require(is_within, &[Read], call.stream)
-            .map(|()| Ruling::Route)
+            .map(|()| GrantDecision::Route)
     }
 
     pub(super) fn purge(&self, stream: &str, body: &[u8]) -> Judged {
@@ -106,14 +106,14 @@ impl<'a> Judge<'a> {
         {
             self.check_manages_all(stream)?;
         }
-        Ok(Ruling::Route)
+        Ok(GrantDecision::Route)
     }
 
     /// Checks that the user manages the whole stream. A narrowed grant suffices if the stream has
     /// no subjects outside of it, or only those that this user added as its owner.
     pub(super) fn check_manages_all(&self, stream: &str) -> Judged<()> {
         let scope = self.scope(stream, &[Manage]);
-        let is_within = |it: &StreamFacts| {
+        let is_within = |it: &InspectedStream| {
             let has_own = scope.covers_all(it.subjects.iter().map(String::as_str));
             let is_owner = it.owner.as_ref() == Some(&self.grants.user);
             if it.has_other_subjects {
@@ -139,7 +139,7 @@ impl<'a> Judge<'a> {
                 self.scope(&stream, &[Manage]).is_whole || self.stream(&stream)?.is_some();
             self.require(is_known, &[Manage], &stream)?;
         }
-        Ok(Ruling::Route)
+        Ok(GrantDecision::Route)
     }
 
     /// A stream's history names all its subjects and consumers, so a narrowed grant does not cover
@@ -152,7 +152,7 @@ impl<'a> Judge<'a> {
         }
         let is_covered = self.scope(&stream, &[Read, Manage]).is_whole;
         self.require(is_covered, &[Read, Manage], &stream)?;
-        Ok(Ruling::Route)
+        Ok(GrantDecision::Route)
     }
 
     pub(super) fn check_snapshot(&self, stream: &str) -> Judged<()> {
@@ -166,8 +166,8 @@ impl<'a> Judge<'a> {
         let to = read::<BackupRequest>(body)?.deliver_subject;
         self.check_outlet(Outlet::Reply, "deliver_subject", to.as_bytes())?;
         let inbox = user_inbox(self.grants).qualified(to.as_bytes());
-        Ok(inbox.map_or(Ruling::Route, |inbox| {
-            Ruling::Rewrite(with_field(
+        Ok(inbox.map_or(GrantDecision::Route, |inbox| {
+            GrantDecision::Rewrite(with_field(
                 body,
                 "deliver_subject",
                 String::from_utf8_lossy(&inbox).into(),
@@ -219,9 +219,9 @@ impl<'a> Judge<'a> {
                 .metadata
                 .insert(OWNER_KEY.to_owned(), self.grants.user.clone());
         } else if !is_narrowed || config.metadata.remove(OWNER_KEY).is_none() {
-            return Ok(Ruling::Route);
+            return Ok(GrantDecision::Route);
         }
-        Ok(Ruling::Rewrite(with_field(
+        Ok(GrantDecision::Rewrite(with_field(
             body,
             "metadata",
             json!(config.metadata),

@@ -13,7 +13,7 @@ use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_protocols::protocol::parser;
 
 /// Maximum capacity that is reserved up front. Beyond it, the buffer grows as data arrives.
-const CARRY_AT_ONCE: usize = 256 * 1024;
+const CARRY_RESERVE_BYTES_MAX: usize = 256 * 1024;
 /// Maximum capacity that an empty buffer retains.
 const CARRY_KEPT: usize = 4096;
 
@@ -41,7 +41,7 @@ pub(super) trait Ingest {
     ) -> Result<usize, CloseReason>;
 
     /// Buffers bytes that arrive while the session is not open.
-    fn keep_for_later(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Handled {
+    fn buffer_while_paused(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Handled {
         self.carry().keep_all(bytes);
         Ok(())
     }
@@ -64,7 +64,7 @@ pub(super) fn ingest(
         }
     }
     if !session.is_open() {
-        session.keep_for_later(bytes, context)?;
+        session.buffer_while_paused(bytes, context)?;
         return Ok(len);
     }
     let before = len - bytes.len();
@@ -158,7 +158,7 @@ impl Carry {
     /// Buffers bytes that arrive while the session is not open.
     pub(super) fn keep_all(&mut self, bytes: &[u8]) {
         // Thousands of publishers may be held at once, and growing by doubling would waste a third.
-        if self.bytes.len() < CARRY_AT_ONCE && bytes.len() > CARRY_KEPT {
+        if self.bytes.len() < CARRY_RESERVE_BYTES_MAX && bytes.len() > CARRY_KEPT {
             self.bytes.reserve_exact(bytes.len());
         }
         self.bytes.extend_from_slice(bytes);
@@ -173,7 +173,7 @@ impl Carry {
         } else {
             memchr::memchr(b'\n', bytes).map_or(bytes.len(), |feed| feed + 1)
         };
-        if self.bytes.capacity() < self.wanted && self.wanted <= CARRY_AT_ONCE {
+        if self.bytes.capacity() < self.wanted && self.wanted <= CARRY_RESERVE_BYTES_MAX {
             self.bytes.reserve_exact(self.wanted - self.bytes.len());
         }
         self.bytes.extend_from_slice(&bytes[..take]);
@@ -194,7 +194,7 @@ impl Carry {
         } else {
             rest
         };
-        if self.wanted <= CARRY_AT_ONCE {
+        if self.wanted <= CARRY_RESERVE_BYTES_MAX {
             self.bytes.reserve_exact(self.wanted.max(rest.len()));
         }
         self.bytes.extend_from_slice(rest);

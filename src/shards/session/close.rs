@@ -2,7 +2,7 @@
 
 use std::fmt;
 use trunkline_protocols::protocol::reply::ErrorReply;
-use trunkline_routing::auth::LoginFault;
+use trunkline_routing::auth::LoginFailure;
 
 /// nats-server's close reasons, as far as they apply here (`monitor.go`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -12,7 +12,7 @@ pub enum CloseReason {
     /// nats-server.
     Reconfigured,
     AuthenticationTimeout,
-    AuthenticationFailure(LoginFault),
+    AuthenticationFailure(LoginFailure),
     SlowConsumerPendingBytes,
     SlowConsumerWriteDeadline,
     WriteError,
@@ -132,7 +132,7 @@ impl CloseReason {
 
     /// Whether the rest of the outbox can no longer be sent. A client that has only half-closed the
     /// connection still reads.
-    pub fn is_beyond_sending(self) -> bool {
+    pub fn prevents_sending(self) -> bool {
         matches!(
             self,
             CloseReason::ReadError

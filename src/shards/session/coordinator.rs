@@ -9,7 +9,7 @@ use super::endpoint::Endpoint;
 use super::intake::Intake;
 use super::jetstream::{NOWHERE, NUMBER, moment};
 use super::places::front_shard_of;
-use super::port::{Arrival, HOLDS, Port, Receiver, take_hold};
+use super::port::{Arrival, HOLDS, Port, Receiver, handle_hold_notice};
 use super::role::{Context, Ending, FileDone, Handled, Role, WalRequest};
 use super::settings::Settings;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_coordinator::{Coordinator, Network, Output};
-use trunkline_jetstream::file_work::WalNews;
+use trunkline_jetstream::file_work::WalEvent;
 use trunkline_jetstream::host::HostMessage;
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
@@ -45,7 +45,7 @@ impl Receiver for Coordinator {
         let is_traced_only = arrival.trace.is_some_and(|ticket| ticket.is_only());
         if arrival.id == HOLDS {
             if arrival.sender.origin() == Origin::Link && !is_traced_only {
-                take_hold(arrival.message.payload, context);
+                handle_hold_notice(arrival.message.payload, context);
             }
         } else if !arrival.is_refused && !is_traced_only {
             let is_from_client = arrival.sender.origin() == Origin::Client;
@@ -118,7 +118,7 @@ impl ClusterCoordinator {
         let mut intake = Intake::default();
         intake.fall_behind();
         let mut port = Port::open(id, account, context);
-        port.listen_for_holds(context);
+        port.subscribe_to_hold_notices(context);
         ClusterCoordinator {
             endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), context.now),
             account,
@@ -243,9 +243,9 @@ impl Role for ClusterCoordinator {
         Ok(())
     }
 
-    fn hear_wal(&mut self, stream: StreamId, news: WalNews) {
-        if let WalNews::Member(news) = news {
-            self.get_mut().handle_wal_news(stream, news);
+    fn hear_wal(&mut self, stream: StreamId, news: WalEvent) {
+        if let WalEvent::Member(news) = news {
+            self.get_mut().handle_member_event(stream, news);
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_base::log::{About, Level, Line, Party};
+use trunkline_base::log::{About, ClientIdentity, Level, Line};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::reply::ErrorReply;
@@ -31,7 +31,7 @@ pub struct Endpoint {
     /// The round-trip time, or zero if unknown.
     pub(super) round_trip: Duration,
     /// The peer's name in log lines, once it has been admitted.
-    pub(super) party: Option<Arc<Party>>,
+    pub(super) party: Option<Arc<ClientIdentity>>,
 }
 
 impl Endpoint {
@@ -133,7 +133,7 @@ impl Endpoint {
         let line = self.line(text);
         context
             .log
-            .add_seldom_of_client(context.now, Level::Error, line);
+            .add_rate_limited_for_client(context.now, Level::Error, line);
     }
 
     /// Logs an error that many clients of an account may cause at once, with one line for all of
@@ -149,7 +149,7 @@ impl Endpoint {
         let line = self.line(text);
         context
             .log
-            .add_seldom(context.now, Level::Error, &key, line);
+            .add_rate_limited(context.now, Level::Error, &key, line);
     }
 
     /// Sends a short response, such as `PONG`.

@@ -11,7 +11,7 @@ use trunkline_base::budget::price;
 use trunkline_base::failures::{Failure, Outcome, Reason, kept};
 use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_routing::account::Accounts;
-use trunkline_routing::auth::LoginFault;
+use trunkline_routing::auth::LoginFailure;
 
 const LOGIN_REFUSED: &str = "authentication_failure";
 const LOGIN_LATE: &str = "authentication_timeout";
@@ -172,7 +172,7 @@ fn outcome_of_close(peer: &Endpoint) -> Outcome {
 
 impl Endpoint {
     /// Attributes `failure` to this peer.
-    pub fn hit_by(&self, mut failure: Failure) -> Failure {
+    pub fn attribute_failure(&self, mut failure: Failure) -> Failure {
         let whom = &mut failure.whom;
         if let Some(party) = &self.party {
             whom.account = party.account().to_owned();
@@ -193,15 +193,15 @@ impl Endpoint {
     pub(super) fn count(&self, failure: Failure, context: &mut Context<'_>) {
         context.router.charge(price::LOOK_UP);
         let failures = &mut context.requests.failures;
-        failures.add(self.hit_by(failure), context.now);
+        failures.add(self.attribute_failure(failure), context.now);
     }
 
     /// The failure for a login that timed out during its check.
-    pub(crate) fn failure_of_late_login(&self, fault: LoginFault) -> Failure {
+    pub(crate) fn failure_of_late_login(&self, fault: LoginFailure) -> Failure {
         self.failure_of_login(fault, LOGIN_LATE)
     }
 
-    fn failure_of_login(&self, fault: LoginFault, wider: &'static str) -> Failure {
+    fn failure_of_login(&self, fault: LoginFailure, wider: &'static str) -> Failure {
         let (name, text) = fault.name_and_text();
         Failure::new(
             Reason::new(outcome_of_close(self), name).within(wider),
@@ -218,7 +218,7 @@ impl Endpoint {
         client: Option<Description<'_>>,
         accounts: &Accounts,
     ) -> Option<Failure> {
-        let mut failure = self.hit_by(cause.or_else(|| of_close(reason, self))?);
+        let mut failure = self.attribute_failure(cause.or_else(|| of_close(reason, self))?);
         if let Some(client) = client.filter(|_| !self.is_known()) {
             failure.whom.user = kept(client.user());
             if reason == CloseReason::MaximumAccountConnectionsExceeded {

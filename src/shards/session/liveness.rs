@@ -73,7 +73,7 @@ impl Liveness {
     }
 
     /// Handles a `PONG`. Returns the round-trip time if it answers a ping.
-    pub(super) fn hear_pong(&mut self, now: Now) -> Option<Duration> {
+    pub(super) fn handle_pong(&mut self, now: Now) -> Option<Duration> {
         // A `PONG` without a ping measures nothing.
         let was_asked = std::mem::take(&mut self.pings_unanswered) > 0;
         let pinged_at = self.pinged_at.filter(|_| was_asked)?;
@@ -84,7 +84,7 @@ impl Liveness {
     }
 
     /// Postpones the ping by one interval.
-    pub(super) fn put_off_ping(&mut self, now: Now, interval: Duration) {
+    pub(super) fn postpone_ping(&mut self, now: Now, interval: Duration) {
         self.ping_at = now.after(interval);
     }
 
@@ -97,7 +97,7 @@ impl Liveness {
         interval: Duration,
         unanswered_max: u32,
     ) -> Ping {
-        self.put_off_ping(now, interval);
+        self.postpone_ping(now, interval);
         let heard_at = self.heard_at.max(active_at);
         let is_quiet = now.since(heard_at) >= interval;
         let measure = |at| now.since(at) > ROUND_TRIP_EVERY;

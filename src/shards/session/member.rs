@@ -91,7 +91,7 @@ impl Member {
     pub(super) fn give_way(&mut self, settings: &Settings) -> bool {
         let account = settings.accounts.get(self.rules.account);
         let gives_way = if self.is_leaf {
-            Account::leaf_gives_way
+            Account::shed_excess_leaf
         } else {
             Account::give_way
         };

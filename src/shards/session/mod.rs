@@ -93,7 +93,7 @@ use trunkline_configuration::model::ConnectionType;
 use trunkline_coordinator::Coordinator;
 use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_protocols::wire::handshake::Greeting;
-use trunkline_routing::links::{LinkFacts, ReplicaLinkFacts};
+use trunkline_routing::links::{LinkInfo, ReplicaLinkInfo};
 
 // An alias of the module, for code outside this repository.
 #[doc(hidden)]
@@ -183,14 +183,14 @@ impl Session {
     }
 
     /// A link to another server.
-    pub fn route(id: ConnectionId, facts: LinkFacts, context: &mut Context<'_>) -> Session {
+    pub fn route(id: ConnectionId, facts: LinkInfo, context: &mut Context<'_>) -> Session {
         Session::Route(Box::new(Route::of_handshake(id, facts, context)))
     }
 
     /// A link to a shard of another server, for the Raft frames of streams.
     pub fn replica_link(
         id: ConnectionId,
-        facts: ReplicaLinkFacts,
+        facts: ReplicaLinkInfo,
         context: &mut Context<'_>,
     ) -> Session {
         Session::ReplicaLink(Box::new(ReplicaLink::new(id, facts, context)))

@@ -214,7 +214,7 @@ impl Granted {
     }
 
     fn search(&mut self, subject: &[u8]) -> bool {
-        self.steps += self.permissions.price_of_publish() + subject.len() / price::SUBJECT_BYTES;
+        self.steps += self.permissions.publish_check_cost() + subject.len() / price::SUBJECT_BYTES;
         self.permissions.may_publish(subject)
     }
 

@@ -4,14 +4,14 @@
 use super::endpoint::Endpoint;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::log::Party;
+use trunkline_base::log::ClientIdentity;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::looks_like_jwt;
 use trunkline_protocols::protocol::connect::ConnectOptions;
 use trunkline_protocols::protocol::reply::quoted;
-use trunkline_protocols::wire::tls::Secured;
+use trunkline_protocols::wire::tls::TlsInfo;
 use trunkline_routing::account::{Account, Accounts};
-use trunkline_routing::auth::{CertificateFacts, Claim, Directory, Identity, Name, TokenUser};
+use trunkline_routing::auth::{CertificateNames, Claim, Directory, Identity, Name, TokenUser};
 
 #[derive(Debug, Default)]
 pub(super) struct Profile {
@@ -20,9 +20,9 @@ pub(super) struct Profile {
     pub(super) options: Box<ConnectOptions>,
     /// The authenticated user. Valid once the client has been admitted.
     pub(super) identity: Identity,
-    certificate: Option<Box<CertificateFacts>>,
+    certificate: Option<Box<CertificateNames>>,
     /// The result of the TLS handshake, if there was one.
-    secured: Option<Box<Secured>>,
+    secured: Option<Box<TlsInfo>>,
 }
 
 impl Profile {
@@ -37,7 +37,7 @@ impl Profile {
 
     /// The `user` field of `CONNECT`, or empty if it holds a token. Leaf nodes and some clients
     /// send their token there too.
-    fn said_user(&self) -> &str {
+    fn connect_user_field(&self) -> &str {
         let user = &*self.options.user;
         if user == self.options.token.expose() || looks_like_jwt(user.as_bytes()) {
             ""
@@ -51,7 +51,7 @@ impl Profile {
         if !self.options.nkey.is_empty() {
             return &self.options.nkey;
         }
-        match (self.said_user(), self.options.token.is_empty()) {
+        match (self.connect_user_field(), self.options.token.is_empty()) {
             ("", true) => "",
             ("", false) => "[REDACTED]",
             (user, _) => user,
@@ -79,14 +79,14 @@ impl Profile {
         }
     }
 
-    pub(super) fn secured(&self) -> Option<&Secured> {
+    pub(super) fn secured(&self) -> Option<&TlsInfo> {
         self.secured.as_deref()
     }
 
     /// Records the result of the TLS handshake, including the client's certificate.
-    pub(super) fn note_handshake(&mut self, secured: Box<Secured>) {
+    pub(super) fn note_handshake(&mut self, secured: Box<TlsInfo>) {
         let own = secured.peer.first();
-        self.certificate = own.map(|own| Box::new(CertificateFacts::from(own)));
+        self.certificate = own.map(|own| Box::new(CertificateNames::from(own)));
         self.secured = Some(secured);
     }
 
@@ -117,7 +117,11 @@ impl Profile {
     pub(super) fn claimed_user(&self) -> Option<String> {
         let options = &self.options;
         Some(
-            match (&*options.nkey, self.said_user(), options.token.is_empty()) {
+            match (
+                &*options.nkey,
+                self.connect_user_field(),
+                options.token.is_empty(),
+            ) {
                 ("", "", true) => return None,
                 ("", "", false) => "Token \"[REDACTED]\"".to_owned(),
                 ("", user, _) => format!("User {}", quoted(user.as_bytes())),
@@ -142,10 +146,14 @@ impl Profile {
     }
 
     /// The client's name in subsequent log lines: its program and its user.
-    pub(super) fn party(&self, accounts: &Accounts) -> Party {
+    pub(super) fn party(&self, accounts: &Accounts) -> ClientIdentity {
         let options = &self.options;
         let program = options.label();
-        let (kind, user) = match (&self.identity.name, &*options.nkey, self.said_user()) {
+        let (kind, user) = match (
+            &self.identity.name,
+            &*options.nkey,
+            self.connect_user_field(),
+        ) {
             (Some(Name::User(name)), ..) => ("user:", name.to_string()),
             (Some(Name::Nkey(key)), ..) => ("nkey:", key.to_string()),
             (Some(Name::Token(user)), ..) if user.is_delegated => {
@@ -167,6 +175,6 @@ impl Profile {
         let parts = [program.as_str(), &place];
         let parts = parts.iter().filter(|part| !part.is_empty());
         let shown: Vec<String> = parts.map(|part| quoted(part.as_bytes())).collect();
-        Party::new(&shown.join(" - "), &program, &account, &user)
+        ClientIdentity::new(&shown.join(" - "), &program, &account, &user)
     }
 }

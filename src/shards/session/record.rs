@@ -9,7 +9,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
-use trunkline_protocols::wire::tls::Secured;
+use trunkline_protocols::wire::tls::TlsInfo;
 use trunkline_routing::auth::TokenUser;
 use trunkline_routing::router::Traffic;
 
@@ -47,7 +47,7 @@ pub struct ConnectionRecord {
     pub dropped: u64,
     pub subscriptions: usize,
     /// The result of the TLS handshake, if there was one.
-    pub secured: Option<Box<Secured>>,
+    pub secured: Option<Box<TlsInfo>>,
 }
 
 impl ConnectionRecord {

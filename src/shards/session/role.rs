@@ -13,7 +13,7 @@ use super::session_move::Immovable;
 use super::settings::Settings;
 use super::slow_consumer::SlowConsumer;
 use super::status::ServerStatus;
-use crate::grants::RecentFacts;
+use crate::grants::AssetInfoCache;
 use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,15 +24,15 @@ use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_base::log::Log;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
-use trunkline_jetstream::file_work::WalNews;
+use trunkline_jetstream::file_work::WalEvent;
 pub use trunkline_jetstream::file_work::{FileDone, FileWork, WalRequest};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_protocols::protocol::info::ServerInfo;
-use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
+use trunkline_protocols::wire::handshake::{Greeting, HandshakeInfo};
 use trunkline_routing::account::Change;
 use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::interest::SubscriptionId;
-use trunkline_routing::links::LinkNews;
+use trunkline_routing::links::LinkEvent;
 use trunkline_routing::router::Asked;
 use trunkline_routing::router::{Delivery, Router};
 use trunkline_routing::services::Services;
@@ -67,7 +67,7 @@ pub trait Role {
 
     /// Called when the stages below the session are ready. Input may arrive from now on, and timers
     /// run.
-    fn open(&mut self, _facts: ClientFacts, _context: &mut Context<'_>) -> Handled {
+    fn open(&mut self, _facts: HandshakeInfo, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
@@ -108,7 +108,7 @@ pub trait Role {
     }
 
     /// Handles an event from the shard's write-ahead log about one of the session's streams.
-    fn hear_wal(&mut self, _stream: StreamId, _news: WalNews) {}
+    fn hear_wal(&mut self, _stream: StreamId, _news: WalEvent) {}
 
     /// When [`Role::tick`] must next be called.
     fn deadline(&self) -> Now {
@@ -148,7 +148,7 @@ pub trait Role {
 
     /// Fails if the session exceeds the limits of the new settings. Returns `false` if it must be
     /// called again, because the session has not applied its new permissions yet.
-    fn keep_to_limits(&mut self, _context: &mut Context<'_>) -> Result<bool, CloseReason> {
+    fn enforce_limits(&mut self, _context: &mut Context<'_>) -> Result<bool, CloseReason> {
         Ok(true)
     }
 
@@ -237,7 +237,7 @@ pub struct Requests {
     /// Checks that logins and grants need other threads to perform.
     pub checks: Vec<(ConnectionId, Check)>,
     /// The cache of stream and consumer metadata for grants.
-    pub recent_facts: RecentFacts,
+    pub recent_facts: AssetInfoCache,
     /// The shard's rejections, drops and other failures.
     pub failures: FailureTable,
     /// Accounts that a client joined or left.
@@ -255,7 +255,7 @@ pub struct Requests {
     /// File operations of streams, and all other requests for the write-ahead log.
     pub wal: Vec<(ConnectionId, WalRequest)>,
     /// Link events for the cluster membership.
-    pub links: Vec<(ClientNumber, LinkNews)>,
+    pub links: Vec<(ClientNumber, LinkEvent)>,
     /// The shard's replica links, with the frames received on them.
     pub replica_links: ReplicaLinks,
     /// Links that start or stop compressing their output.

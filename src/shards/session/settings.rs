@@ -21,13 +21,13 @@ use trunkline_protocols::protocol::info::{ServerInfo, Topology};
 use trunkline_protocols::wire::tls::Revocations;
 use trunkline_routing::account::{AccountError, Accounts, Routes};
 use trunkline_routing::auth::{Directory, NonceKey, Permissions};
-use trunkline_routing::links::{Family, LinkFacts};
-use trunkline_routing::router::{LinkTerms, OutboxLimits};
+use trunkline_routing::links::{Family, LinkInfo};
+use trunkline_routing::router::{LinkPolicy, OutboxLimits};
 
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The sessions that a reload to these settings must visit.
-    pub concerned: Concerned,
+    pub concerned: AffectedSessions,
     /// Options that need no conversion are read from here.
     pub options: Arc<Options>,
     pub info: ServerInfo,
@@ -69,7 +69,7 @@ pub type ListenerRevocations = Vec<(ConnectionType, Arc<Revocations>)>;
 /// The settings for links to other servers.
 #[derive(Clone, Debug)]
 pub struct RouteSettings {
-    pub terms: LinkTerms,
+    pub terms: LinkPolicy,
     /// Maximum memory for the interest that one link announces.
     pub interest_max: usize,
     pub ping_interval: Duration,
@@ -87,7 +87,7 @@ impl RouteSettings {
         let permissions = cluster.permissions.as_ref().map(Permissions::new);
         let usual_interval = options.ping_interval.min(ROUTE_PING_INTERVAL);
         RouteSettings {
-            terms: LinkTerms {
+            terms: LinkPolicy {
                 permissions: permissions.map(Arc::new),
                 replicates_in: options.has_replicas().then_some(options.system_account),
                 pending_max: cluster.max_pending,
@@ -121,7 +121,7 @@ impl RouteSettings {
             return usual;
         };
         RouteSettings {
-            terms: LinkTerms {
+            terms: LinkPolicy {
                 replicates_in: None,
                 pending_max: own.max_pending,
                 ..usual.terms
@@ -145,18 +145,18 @@ impl RouteSettings {
 
 /// The sessions that are affected by a change of settings.
 #[derive(Clone, Debug)]
-pub enum Concerned {
+pub enum AffectedSessions {
     All,
     /// The sessions in these accounts.
     Accounts(Arc<BTreeSet<AccountId>>),
 }
 
-impl Concerned {
+impl AffectedSessions {
     /// The first affected account at or after `account`.
     pub fn first_from(&self, account: AccountId) -> Option<AccountId> {
         match self {
-            Concerned::All => Some(account),
-            Concerned::Accounts(accounts) => accounts.range(account..).next().copied(),
+            AffectedSessions::All => Some(account),
+            AffectedSessions::Accounts(accounts) => accounts.range(account..).next().copied(),
         }
     }
 }
@@ -189,7 +189,7 @@ impl Settings {
             .other_accesses()
             .map(|(kind, access)| (kind, Arc::new(new(access))));
         let directories = (new(options.access()), others.collect());
-        let concerned = Concerned::All;
+        let concerned = AffectedSessions::All;
         Ok(Settings::from_parts(
             options,
             info,
@@ -227,9 +227,9 @@ impl Settings {
                 if others.is_empty() && changes_accounts_only(&self.options, options) =>
             {
                 changed.extend(accounts.changed_since(&self.accounts).iter());
-                Concerned::Accounts(Arc::new(changed))
+                AffectedSessions::Accounts(Arc::new(changed))
             }
-            _ => Concerned::All,
+            _ => AffectedSessions::All,
         };
         let mut next = Settings::from_parts(
             options,
@@ -263,7 +263,7 @@ impl Settings {
             .filter_map(|id| Some((*id, accounts.get(*id)?.model())));
         let next = |directory: &Arc<Directory>| Arc::new(directory.with_accounts(logins.clone()));
         Ok(Settings {
-            concerned: Concerned::Accounts(accounts.changed_since(&self.accounts)),
+            concerned: AffectedSessions::Accounts(accounts.changed_since(&self.accounts)),
             directory: next(&self.directory),
             other_directories: self
                 .other_directories
@@ -288,7 +288,7 @@ impl Settings {
     /// Sets the most recently read revocation lists. Changed lists affect all sessions.
     pub fn with_revocations(mut self, revocations: ListenerRevocations) -> Settings {
         if revocations != self.revocations {
-            self.concerned = Concerned::All;
+            self.concerned = AffectedSessions::All;
         }
         self.revocations = revocations;
         self
@@ -305,7 +305,7 @@ impl Settings {
 
     /// The settings that apply to a link.
     #[inline]
-    pub fn links(&self, facts: &LinkFacts) -> &RouteSettings {
+    pub fn links(&self, facts: &LinkInfo) -> &RouteSettings {
         match facts.kind().family() {
             Family::Routes => &self.routes,
             Family::Gateways => &self.gateways,
@@ -380,7 +380,7 @@ impl Settings {
         mut info: ServerInfo,
         (directory, other_directories): (Directory, Vec<(ConnectionType, Arc<Directory>)>),
         accounts: Accounts,
-        concerned: Concerned,
+        concerned: AffectedSessions,
         (capacity, backlogs): (Arc<Capacity>, Arc<AtomicU64>),
     ) -> Settings {
         if let Some(jetstream) = &options.jetstream {

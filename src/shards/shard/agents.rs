@@ -6,12 +6,12 @@ use crate::session::Session;
 use crate::session::client::Client;
 use crate::session::client::mqtt::uplink::Uplink;
 use crate::session::role::{Context, Handled};
-use crate::session::settings::Concerned;
+use crate::session::settings::AffectedSessions;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
-use trunkline_mqtt::records::{Briefing, News, Record};
+use trunkline_mqtt::records::{AgentUpdate, ConnectionEvent, Record};
 
 #[inline]
 fn connection_of(handle: u64) -> ConnectionId {
@@ -33,8 +33,9 @@ impl Sessions {
         };
         let agent =
             known.unwrap_or_else(|| self.add(|id, context| Session::agent(id, account, context)));
-        let has_more =
-            !self.hand_out_news(account) | self.renew_some(account) | self.show_rivals(account);
+        let has_more = !self.dispatch_store_events(account)
+            | self.renew_some(account)
+            | self.notify_rivals(account);
         let uplink = self.uplink(account).expect("only its agent ends it");
         uplink.agent = Some(agent);
         uplink.is_due = false;
@@ -55,17 +56,17 @@ impl Sessions {
 
     /// Dispatches the events of all session stores to their connections, as far as the budget
     /// allows. Returns whether all were dispatched.
-    fn hand_out_news(&mut self, account: AccountId) -> bool {
+    fn dispatch_store_events(&mut self, account: AccountId) -> bool {
         let count = self.uplink(account).map_or(0, |uplink| uplink.stores.len());
         // Each store gets at least one record through, so a busy one cannot starve the others.
         let indexes = (0..).take(count);
         indexes
-            .filter(|index| !self.hand_out_news_of(account, *index))
+            .filter(|index| !self.dispatch_events_of_store(account, *index))
             .count()
             == 0
     }
 
-    fn hand_out_news_of(&mut self, account: AccountId, index: u8) -> bool {
+    fn dispatch_events_of_store(&mut self, account: AccountId, index: u8) -> bool {
         let store = self.uplink(account).map(|uplink| uplink.store(index));
         let Some(store) = store.filter(|store| store.has_news) else {
             return true;
@@ -75,14 +76,14 @@ impl Sessions {
         while let Some(mut bytes) = input.next_record() {
             self.router
                 .charge(price::STORED / 2 + bytes.len() / price::COPIED);
-            if let Some(news) = News::read(&mut { bytes }) {
+            if let Some(news) = ConnectionEvent::read(&mut { bytes }) {
                 self.step_device(account, connection_of(news.handle()), |client, context| {
                     let (device, user) = client.mqtt();
-                    device.hear_store(user, index, news, context)
+                    device.handle_store_event(user, index, news, context)
                 });
             } else {
                 self.router.charge(bytes.len());
-                if let Some(briefing) = Briefing::read(&mut bytes) {
+                if let Some(briefing) = AgentUpdate::read(&mut bytes) {
                     let uplink = self.uplink(account).expect("only its agent ends it");
                     uplink.handle_briefing(index, briefing);
                 }
@@ -100,14 +101,14 @@ impl Sessions {
     }
 
     /// Notifies some connections of rivals with the same client ID. Returns whether more remain.
-    fn show_rivals(&mut self, account: AccountId) -> bool {
+    fn notify_rivals(&mut self, account: AccountId) -> bool {
         while let Some((handle, rival)) =
             (self.uplink(account)).and_then(|uplink| uplink.outage.rivals.pop_front())
         {
             self.router.charge(price::LOOK_UP);
             self.step_device(account, connection_of(handle), |client, context| {
                 let (device, user) = client.mqtt();
-                device.hear_of_rival(user, rival, context)
+                device.handle_rival_notice(user, rival, context)
             });
             if self.router.is_spent() {
                 return true;
@@ -135,7 +136,7 @@ impl Sessions {
         let Some(from) = self.uplink(account).and_then(|uplink| uplink.renews_from) else {
             return false;
         };
-        let only = Concerned::Accounts(Arc::new(BTreeSet::from([account])));
+        let only = AffectedSessions::Accounts(Arc::new(BTreeSet::from([account])));
         let next = self.visit_some(&only, (account, from), |sessions, id| {
             sessions.step_device(account, id, |client, context| {
                 let (device, user) = client.mqtt();

@@ -50,7 +50,7 @@ impl Chores {
             || sessions.router.outboxes.has_overflowed()
             || sessions.router.interest.watches.has_changed()
             || sessions.router.has_spent()
-            || sessions.router.links.has_fading()
+            || sessions.router.links.has_deferred_withdrawals()
             || sessions.has_work_for_links()
             || standby::is_replaying(&sessions.router)
             || self.informing.is_some()
@@ -66,14 +66,14 @@ impl Chores {
 
     /// Advances each chore by a small step.
     pub(super) fn go_on(&mut self, sessions: &mut Sessions) {
-        sessions.tell_jetstream_of_clients();
+        sessions.notify_jetstream_of_interest();
         match sessions.router.outboxes.next_unread() {
             Some(slot) => sessions.hand_in(slot),
             None => sessions.catch_up(),
         }
         sessions.run_uplink();
         sessions.end_subscriptions();
-        announcer::take_back_faded(&mut sessions.router);
+        announcer::send_deferred_withdrawal(&mut sessions.router);
         sessions.work_for_links();
         standby::replay_some(&mut sessions.router);
         self.informing = self.informing.and_then(|from| inform_some(sessions, from));

@@ -147,7 +147,7 @@ impl Sessions {
         if !history.closed.has_room() {
             return;
         }
-        let kept = self.worth_keeping(client);
+        let kept = self.subscriptions_to_remember(client);
         let work = kept.len() * price::OPERATION;
         let connection = ClosedConnection {
             record: client.record(&self.router.outboxes),
@@ -186,7 +186,7 @@ impl Sessions {
     }
 
     /// The subscriptions to remember with a closed client: as many as fit in the limits.
-    fn worth_keeping(&self, client: Description<'_>) -> Vec<SubscriptionId> {
+    fn subscriptions_to_remember(&self, client: Description<'_>) -> Vec<SubscriptionId> {
         let interest = &self.router.interest;
         let mut room = CLOSED_SUBSCRIPTIONS_BYTES_MAX;
         let has_room = |id: &SubscriptionId| {

@@ -107,7 +107,7 @@ impl Sessions {
             }
             Command::KeepLeafToLimits(id) => {
                 self.step(*id, |session, context| {
-                    session.keep_to_limits(context).map(|_| ())
+                    session.enforce_limits(context).map(|_| ())
                 });
                 Outcome::Done
             }
@@ -144,7 +144,7 @@ impl Sessions {
             let context = self.context();
             context
                 .log
-                .add_seldom(context.now, Level::Error, &key, line);
+                .add_rate_limited(context.now, Level::Error, &key, line);
             self.close(id, CloseReason::MaximumAccountConnectionsExceeded);
         }
     }

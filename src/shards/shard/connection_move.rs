@@ -52,7 +52,7 @@ use trunkline_routing::interest::{NewSubscription, SubscriptionId};
 use trunkline_routing::lanes::Move;
 use trunkline_routing::router::standby;
 use trunkline_routing::router::{
-    Asked, Delivery, LinkRest, MovedLink, MovedOutbox, link_preparation,
+    Asked, Delivery, LinkMoveRemainder, MovedLink, MovedOutbox, link_preparation,
 };
 
 /// Connections that are in transit between this shard and another.
@@ -115,7 +115,7 @@ pub struct Rest {
     outbox: MovedOutbox,
     /// The delivery count of each subscription on the old shard.
     deliveries: Vec<u64>,
-    link: Option<LinkRest>,
+    link: Option<LinkMoveRemainder>,
     news: News,
 }
 
@@ -150,10 +150,10 @@ impl Shard {
     ///
     /// # Errors
     /// If it cannot move now.
-    pub fn weigh_move(&self, id: ConnectionId, to: ShardId) -> Result<usize, Immovable> {
+    pub fn move_cost(&self, id: ConnectionId, to: ShardId) -> Result<usize, Immovable> {
         let subscriptions = self.sessions.check_move(id, to)?;
         match self.sessions.route(id) {
-            Some(route) => route.weigh_move(to, &self.sessions.router),
+            Some(route) => route.move_cost(to, &self.sessions.router),
             None => Ok(subscriptions.len()),
         }
     }
@@ -220,7 +220,7 @@ impl Sessions {
             return Err(Immovable::Stopping);
         }
         let subscriptions = match session.as_route() {
-            Some(route) => route.weigh_move(to, &self.router).map(|_| Vec::new())?,
+            Some(route) => route.move_cost(to, &self.router).map(|_| Vec::new())?,
             None => subscriptions_that_move(session)?,
         };
         // Two shards cannot count towards one delivery limit.
@@ -297,7 +297,7 @@ impl Sessions {
     }
 
     /// The pending notifications for the session in this slot, if it has departed.
-    pub(super) fn news_for(&mut self, slot: Slot) -> Option<&mut News> {
+    pub(super) fn pending_notifications_for(&mut self, slot: Slot) -> Option<&mut News> {
         let mut departed = self.waiting.transit.departed.iter_mut();
         let departed = departed.find(|departed| departed.id.slot == slot)?;
         Some(&mut departed.news)
@@ -360,7 +360,7 @@ impl Sessions {
         if is_news {
             for shard in [moved.from, moved.to] {
                 if shard != this_shard {
-                    lanes.tell_move(shard, moved);
+                    lanes.send_move(shard, moved);
                 }
             }
         }
@@ -427,7 +427,7 @@ impl Sessions {
             self.history.tally.moved_here += 1;
             let lanes = &mut self.router.lanes;
             for peer in lanes.peers() {
-                lanes.tell_move(peer, moved);
+                lanes.send_move(peer, moved);
             }
         }
         self.members.join(id.slot, session.account());
@@ -445,7 +445,7 @@ impl Sessions {
                     route.catch_up_on_accounts(&settings, context);
                 }
                 session.reload(&settings, context)?;
-                session.keep_to_limits(context).map(|_| ())
+                session.enforce_limits(context).map(|_| ())
             });
         }
         self.set_timer(id);

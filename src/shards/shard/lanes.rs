@@ -10,7 +10,7 @@
 //! - Until then, the shard handles no client input ([`Shard::is_congested`]), because a client may
 //!   have sent it in reaction to a message that is in the snapshot but not delivered yet. Bytes
 //!   that the driver reaps in the meantime wait for the next drain, which sees what caused them
-//!   ([`Shard::puts_off_bytes`]).
+//!   ([`Shard::defers_input`]).
 
 use super::Shard;
 use super::sessions::Sessions;
@@ -20,9 +20,9 @@ use trunkline_base::clock::Now;
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
-use trunkline_routing::lanes::{Carried, Fed, Item, Left, Parcel};
+use trunkline_routing::lanes::{Carried, InflowStats, Item, Left, Parcel};
 use trunkline_routing::router::relay::message_origin;
-use trunkline_routing::router::{HoldNotice, LinkMail, standby};
+use trunkline_routing::router::{HoldNotice, LinkControl, standby};
 use trunkline_routing::services::Requester;
 
 /// A partially handled parcel.
@@ -39,7 +39,7 @@ impl Unpacking {
     /// Takes the next parcel of the current drain.
     fn next(sessions: &mut Sessions, lane_times: &mut Histogram) -> Option<Unpacking> {
         let (from, parcel) = sessions.router.lanes.next_arrival()?;
-        standby::note_parcel(&mut sessions.router, from, &parcel);
+        standby::begin_parcel(&mut sessions.router, from, &parcel);
         sessions.history.tally.parcels += 1;
         let began = sessions.router.lanes.drain_began();
         // An unused shard may sleep through announcements, which delays no client, so record no
@@ -95,13 +95,13 @@ impl Shard {
 
     /// Whether part of the last drain's snapshot has not been handled yet.
     pub fn is_draining(&self) -> bool {
-        self.unpacking.is_some() || self.sessions.router.lanes.has_noted()
+        self.unpacking.is_some() || self.sessions.router.lanes.has_snapshot_parcels()
     }
 
     /// Whether the last drain is unfinished, because it has more to handle or is waiting for an
     /// outstanding parcel. If so, the driver holds the bytes that it reaps until the next drain
     /// starts.
-    pub fn puts_off_bytes(&self) -> bool {
+    pub fn defers_input(&self) -> bool {
         self.is_draining() || self.sessions.router.lanes.is_held()
     }
 
@@ -109,11 +109,11 @@ impl Shard {
     /// for it. The driver may send heavy outboxes between two calls.
     #[inline]
     pub fn drain_next(&mut self) -> bool {
-        self.is_draining() && self.take_in_next()
+        self.is_draining() && self.unpack_next_parcel()
     }
 
     #[inline(never)]
-    fn take_in_next(&mut self) -> bool {
+    fn unpack_next_parcel(&mut self) -> bool {
         if self.sessions.router.is_spent() {
             return false;
         }
@@ -175,7 +175,7 @@ impl Shard {
                     }
                     delivered = 0;
                 }
-                Item::InterestUpdate(wants) => self.sessions.router.peer_wants(peer, &wants),
+                Item::InterestUpdate(wants) => self.sessions.router.apply_peer_update(peer, &wants),
                 Item::Traced(ticket, mut carried) => {
                     allow_echo_if_publisher_left(&self.sessions, &mut carried);
                     self.sessions.receive_traced(ticket, &carried);
@@ -193,7 +193,7 @@ impl Shard {
                         .sessions
                         .receive_delivery_batch(first, items, &mut memo);
                 }
-                Item::Report(report) => self.sessions.hear_report(report),
+                Item::Report(report) => self.sessions.handle_trace_report(report),
                 Item::Responder {
                     account,
                     subject,
@@ -202,7 +202,7 @@ impl Shard {
                     let Sessions {
                         router, services, ..
                     } = &mut self.sessions;
-                    services.note_responder(router, account, subject, info);
+                    services.handle_responder(router, account, subject, info);
                 }
                 Item::Pause(publisher, pause) => self.sessions.pause(publisher, pause),
                 Item::Resume(publisher) => {
@@ -219,7 +219,7 @@ impl Shard {
                     items = parcel.items_left(left);
                 }
                 Item::Passing(passing) => {
-                    message_origin::note_passing(&mut self.sessions.router, peer, passing)
+                    message_origin::handle_passing(&mut self.sessions.router, peer, passing)
                 }
                 Item::Move(moved) => self.sessions.note_move(peer, moved),
             }
@@ -270,7 +270,7 @@ impl Shard {
     /// Whether the driver may send to clients. It may not while an announcement is waiting for
     /// space on a lane.
     pub fn may_send(&self) -> bool {
-        !self.sessions.router.lanes.announcements_wait()
+        !self.sessions.router.lanes.announcements_blocked()
     }
 
     /// Whether client input should wait. One reason is a lane that is full, or whose reader is
@@ -278,7 +278,7 @@ impl Shard {
     /// or only partly handled.
     pub fn is_congested(&self) -> bool {
         let lanes = &self.sessions.router.lanes;
-        lanes.is_congested() || lanes.is_burdening() || self.puts_off_bytes()
+        lanes.is_congested() || lanes.is_overloading_peer() || self.defers_input()
     }
 
     /// Whether an open parcel should be pushed before the turn ends.
@@ -291,7 +291,7 @@ impl Shard {
     }
 
     /// Which shards the received messages came from.
-    pub fn fed(&self) -> Fed {
+    pub fn fed(&self) -> InflowStats {
         self.sessions.router.lanes.fed()
     }
 
@@ -305,14 +305,14 @@ impl Sessions {
     /// Dispatches the value of an [`Item::HostMessage`] by its type.
     fn take_value(&mut self, peer: ShardId, account: AccountId, value: Box<dyn Any + Send>) {
         let value = match value.downcast::<Requester>() {
-            Ok(requester) => return self.services.note_requester(account, *requester),
+            Ok(requester) => return self.services.record_requester(account, *requester),
             Err(value) => value,
         };
         let value = match value.downcast::<HoldNotice>() {
-            Ok(notice) => return self.router.hold_for_far_stream(*notice),
+            Ok(notice) => return self.router.apply_remote_hold(*notice),
             Err(value) => value,
         };
-        match value.downcast::<LinkMail>() {
+        match value.downcast::<LinkControl>() {
             Ok(mail) => self.take_link_mail(peer, *mail),
             Err(value) => self.take_host_message(account, value),
         }

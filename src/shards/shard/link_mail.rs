@@ -10,10 +10,11 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId, ShardSet};
-use trunkline_routing::interest::LinkPlace;
-use trunkline_routing::links::{Family, LinkOrder};
+use trunkline_routing::interest::LinkLocation;
+use trunkline_routing::links::{Family, LinkCommand};
 use trunkline_routing::router::{
-    LinkMail, LinkMove, OpenLink, link_directory, link_mail, link_move, link_preparation, standby,
+    LinkControl, LinkMove, OpenLink, link_directory, link_mail, link_move, link_preparation,
+    standby,
 };
 
 /// Number of patterns that one slice of an introduction scans.
@@ -29,7 +30,7 @@ pub(super) struct LinkWork {
     unopened: VecDeque<ConnectionId>,
     introduction: Option<Introduction>,
     /// Commands for links that have moved away, kept until their new shard confirms the move.
-    orders: Vec<(ClientNumber, LinkOrder)>,
+    orders: Vec<(ClientNumber, LinkCommand)>,
     /// The final records of links that have moved away, and when they did.
     left: VecDeque<(Now, RouteRecord)>,
 }
@@ -50,7 +51,7 @@ impl LinkWork {
         self.unopened.iter().copied()
     }
 
-    pub(super) fn keep_order(&mut self, number: ClientNumber, order: LinkOrder) {
+    pub(super) fn keep_order(&mut self, number: ClientNumber, order: LinkCommand) {
         self.orders.push((number, order));
     }
 
@@ -63,24 +64,24 @@ impl LinkWork {
 impl Sessions {
     /// Handles link mail from another shard.
     #[cold]
-    pub(super) fn take_link_mail(&mut self, shard: ShardId, mail: LinkMail) {
+    pub(super) fn take_link_mail(&mut self, shard: ShardId, mail: LinkControl) {
         let router = &mut self.router;
         match mail {
-            LinkMail::Open(link) => {
+            LinkControl::Open(link) => {
                 let is_new = router.links.shard_of(link.name()).is_none();
-                link_directory::note_open_link(router, shard, Arc::clone(&link));
+                link_directory::handle_link_opened(router, shard, Arc::clone(&link));
                 if is_new {
                     self.judge_twins_of(&link);
                 }
             }
-            LinkMail::Closed(slot) => {
-                link_directory::note_closed_link(router, LinkPlace { shard, slot })
+            LinkControl::Closed(slot) => {
+                link_directory::handle_link_closed(router, LinkLocation { shard, slot })
             }
-            LinkMail::Moved(news) => self.note_link_move(&news),
-            LinkMail::LeaveStandby => standby::begin_replay(router),
-            LinkMail::Prepare => link_preparation::prepare(router),
-            LinkMail::Introduce => {
-                router.links.note_reader(shard);
+            LinkControl::Moved(news) => self.note_link_move(&news),
+            LinkControl::LeaveStandby => standby::begin_replay(router),
+            LinkControl::Prepare => link_preparation::prepare(router),
+            LinkControl::Introduce => {
+                router.links.handle_introduce(shard);
                 let earlier = self.waiting.links.introduction.take();
                 let to = earlier.map_or(ShardSet::EMPTY, |earlier| earlier.to);
                 self.waiting.links.introduction = Some(Introduction {
@@ -89,10 +90,10 @@ impl Sessions {
                     slot: 0,
                 });
             }
-            LinkMail::Introduced => link_preparation::note_introduced(router, shard),
-            LinkMail::Prepared => router.links.note_prepared(shard),
-            LinkMail::Order(number, order) => self.follow_link_order(number, &order),
-            LinkMail::Reply(reply) => router.write_reply(&reply),
+            LinkControl::Introduced => link_preparation::handle_introduced(router, shard),
+            LinkControl::Prepared => router.links.handle_prepared(shard),
+            LinkControl::Order(number, order) => self.follow_link_order(number, &order),
+            LinkControl::Reply(reply) => router.write_reply(&reply),
         }
     }
 
@@ -117,7 +118,7 @@ impl Sessions {
     }
 
     /// Queues a new link if it must wait until this shard is prepared, and returns whether it must.
-    pub(super) fn let_wait(&mut self, id: ConnectionId) -> bool {
+    pub(super) fn queue_if_unprepared(&mut self, id: ConnectionId) -> bool {
         let is_waiting = self.route(id).is_some_and(Route::is_waiting);
         if is_waiting {
             self.waiting.links.unopened.push_back(id);
@@ -138,7 +139,7 @@ impl Sessions {
         if let Some(introduction) = self.waiting.links.introduction.take() {
             self.waiting.links.introduction = self.introduce_some(introduction);
         }
-        link_preparation::go_on_preparing(&mut self.router);
+        link_preparation::continue_preparing(&mut self.router);
         if self.router.links.takes_links()
             && let Some(id) = self.waiting.links.unopened.pop_front()
         {
@@ -172,7 +173,7 @@ impl Sessions {
         });
         if next.is_none() {
             for shard in own.to.iter() {
-                link_mail::mail(&mut self.router, shard, LinkMail::Introduced);
+                link_mail::mail(&mut self.router, shard, LinkControl::Introduced);
             }
         }
         next.map(|slot| Introduction { slot, ..own })

@@ -4,7 +4,7 @@
 //! 1. the driver reaps the kernel's completions, without handling the received bytes;
 //! 2. [`Shard::drain_lanes`] handles the announcements and messages of the other shards;
 //! 3. [`Shard::receive`] handles the reaped bytes, unless [`Shard::is_congested`]. Bytes reaped
-//!    while [`Shard::puts_off_bytes`] are held until the next drain;
+//!    while [`Shard::defers_input`] are held until the next drain;
 //! 4. [`Shard::run_timers`], then [`Shard::run_chores`];
 //! 5. [`Shard::push_parcels`], and then, only while [`Shard::may_send`], one send for each outbox
 //!    from [`Shard::next_dirty`]. [`Shard::grant_sends`] limits the bytes that a turn sends.
@@ -100,13 +100,13 @@ use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
 use trunkline_configuration::model::ConnectionType;
-use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
+use trunkline_protocols::wire::handshake::{Greeting, HandshakeInfo};
 use trunkline_routing::account::Change;
-use trunkline_routing::auth::{Check, CheckResult, LoginFault, Purpose};
+use trunkline_routing::auth::{Check, CheckResult, LoginFailure, Purpose};
 use trunkline_routing::interest::{Memo, Usage};
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::links::FIRST_LINK_SHARD;
-use trunkline_routing::links::LinkNews;
+use trunkline_routing::links::LinkEvent;
 use trunkline_routing::router::relay::reply_routes;
 use trunkline_routing::router::standby::{self, SharedInterest};
 use trunkline_routing::router::{Counters, Outboxes, Router, link_preparation};
@@ -150,7 +150,7 @@ pub enum Effect {
     /// Have a worker run this for the write-ahead log, and call [`Shard::wal_chore_done`].
     WalChore(trunkline_wal::ChoreId, trunkline_wal::Chore),
     /// Pass this event about the link with this number to the cluster membership.
-    Link(ClientNumber, LinkNews),
+    Link(ClientNumber, LinkEvent),
     /// Enable or disable compression in this link's S2 stage.
     Compress(ConnectionId, bool),
     /// Add an S2 stage to this connection, with or without compression. Then call [`Shard::greet`].
@@ -214,9 +214,9 @@ impl Shard {
         );
         router
             .interest
-            .limit_cache(settings.options.look_ups_max(shards));
+            .limit_cache(settings.options.lookup_cache_bytes_max(shards));
         if router.lanes.shard() != FIRST_LINK_SHARD {
-            link_preparation::do_without_names(&mut router);
+            link_preparation::use_hashed_patterns(&mut router);
         }
         let services = Services::new(secrets.child());
         let rng = Rng::from_seed(secrets.next_u64());
@@ -332,7 +332,7 @@ impl Shard {
     }
 
     /// Starts the session of a client added by `admit`.
-    pub fn open(&mut self, id: ConnectionId, facts: ClientFacts) {
+    pub fn open(&mut self, id: ConnectionId, facts: HandshakeInfo) {
         self.sessions
             .step(id, |session, context| session.open(facts, context));
         self.sessions.set_timer(id);
@@ -358,7 +358,7 @@ impl Shard {
     pub fn count_failure(&mut self, id: ConnectionId, failure: Failure) {
         let sessions = &mut self.sessions;
         if let Some(session) = sessions.slots.get(id) {
-            let failure = session.endpoint().hit_by(failure);
+            let failure = session.endpoint().attribute_failure(failure);
             sessions.requests.failures.add(failure, sessions.now);
         }
     }
@@ -375,7 +375,7 @@ impl Shard {
     }
 
     /// Adds a client only to reject it because there are too many connections.
-    pub fn turn_away(
+    pub fn reject_over_limit(
         &mut self,
         number: ClientNumber,
         address: impl Into<PeerAddress>,
@@ -386,7 +386,7 @@ impl Shard {
         if let Some(how) = greeting {
             self.greet(id, how);
         }
-        self.sessions.close_as_too_many(id);
+        self.sessions.close_over_connection_limit(id);
         id
     }
 
@@ -463,14 +463,14 @@ impl Shard {
         }
         self.sessions
             .step(id, |session, context| session.checked(result, context));
-        self.sessions.read_on(id);
+        self.sessions.resume_reading_if_open(id);
         self.sessions.settle();
     }
 
     /// Reports that a check was dropped, because so many are queued that it would finish too late.
     pub fn unchecked(&mut self, id: ConnectionId) {
         if let Some(endpoint) = self.endpoint(id) {
-            let cause = endpoint.failure_of_late_login(LoginFault::Overloaded);
+            let cause = endpoint.failure_of_late_login(LoginFailure::Overloaded);
             self.refuse(id, CloseReason::AuthenticationTimeout, cause);
         }
     }
@@ -560,7 +560,7 @@ impl Shard {
             router.links.reply_route_ends_at(),
             router.orphans_due_at(),
             router.links.lost_requests_due_at(),
-            router.give_back_at(),
+            router.reclaim_due_at(),
             log.deadline(),
             self.sessions.members.jetstream_accounts.wal.deadline(),
         ]
@@ -701,7 +701,7 @@ impl Shard {
     }
 
     /// Ends every session except those of streams, which may still have data to write. The driver
-    /// keeps running while [`Shard::has_files_out`].
+    /// keeps running while [`Shard::has_file_io_in_flight`].
     pub fn shut_down(&mut self) {
         // Lift the budget, since there is no other work left to be fair to.
         self.sessions.router.grant(Budget::default());

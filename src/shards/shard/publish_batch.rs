@@ -3,8 +3,8 @@
 use super::sessions::Sessions;
 use trunkline_base::budget::price;
 use trunkline_routing::interest::Memo;
-use trunkline_routing::lanes::CarriedPublishBatch;
-use trunkline_routing::router::PublishBatchTries;
+use trunkline_routing::lanes::ForwardedPublishBatch;
+use trunkline_routing::router::PublishBatchBackoff;
 
 impl Sessions {
     /// Delivers the messages together where they share a route, and otherwise one by one. Returns
@@ -12,13 +12,13 @@ impl Sessions {
     #[inline(never)]
     pub(super) fn receive_publish_batch(
         &mut self,
-        all: CarriedPublishBatch<'_>,
+        all: ForwardedPublishBatch<'_>,
         memo: &mut Memo,
     ) -> usize {
         let Sessions {
             router, services, ..
         } = self;
-        let mut tries = PublishBatchTries::default();
+        let mut tries = PublishBatchBackoff::default();
         let mut done = 0;
         loop {
             let together = router.receive_publish_batch(&all.behind(done), memo);

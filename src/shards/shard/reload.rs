@@ -25,7 +25,7 @@
 
 use super::members::Member;
 use super::sessions::Sessions;
-use crate::session::settings::{Concerned, Settings};
+use crate::session::settings::{AffectedSessions, Settings};
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_routing::interest::SubscriptionId;
@@ -34,9 +34,9 @@ use trunkline_routing::interest::SubscriptionId;
 #[derive(Debug)]
 pub(super) struct Reloading {
     phase: Phase,
-    concerned: Concerned,
+    concerned: AffectedSessions,
     /// The accounts whose stream imports changed.
-    streams: Concerned,
+    streams: AffectedSessions,
     /// The remaining subscriptions of the current session in one of those accounts.
     subscriptions: Vec<SubscriptionId>,
 }
@@ -60,11 +60,11 @@ impl Reloading {
     pub(super) fn begin(settings: Arc<Settings>, sessions: &mut Sessions) -> Reloading {
         let before = std::mem::replace(&mut sessions.settings, settings);
         let settings = &sessions.settings;
-        before.accounts.give_way_to(&settings.accounts);
+        before.accounts.prepare_successor(&settings.accounts);
         let concerned = if settings.accounts.succeeds(&before.accounts) {
             settings.concerned.clone()
         } else {
-            Concerned::All
+            AffectedSessions::All
         };
         sessions.concerned = concerned.clone();
         let before_accounts = Arc::clone(&before.accounts);
@@ -84,11 +84,11 @@ impl Reloading {
         let streams = router.reload(&settings.accounts, settings.outbox, options.trace);
         super::routes::relay_if_needed(settings, router);
         sessions.update_jetstream(has_same_jetstream.then_some(&changed));
-        sessions.tell_routes_of_accounts(&changed);
+        sessions.notify_links_of_accounts(&changed);
         Reloading {
             phase: Phase::Settings(Member::default()),
             concerned,
-            streams: Concerned::Accounts(Arc::new(streams)),
+            streams: AffectedSessions::Accounts(Arc::new(streams)),
             subscriptions: Vec::new(),
         }
     }
@@ -106,7 +106,7 @@ impl Reloading {
                 next.map_or(Phase::Limits(first), Phase::Settings)
             }
             Phase::Limits(from) => {
-                let next = sessions.visit_some(&self.concerned, from, Sessions::keep_to_limits);
+                let next = sessions.visit_some(&self.concerned, from, Sessions::enforce_limits);
                 next.map_or(Phase::Streams(Some(first)), Phase::Limits)
             }
             Phase::Streams(_) if !self.subscriptions.is_empty() => {
@@ -139,7 +139,7 @@ impl Reloading {
                 sessions.settings_before = None;
                 if self.streams.first_from(AccountId::default()).is_some() {
                     // Some routing results were cached while the imports were changing.
-                    sessions.router.interest.outdate_all();
+                    sessions.router.interest.invalidate_all_answers();
                 }
                 return false;
             }
@@ -150,10 +150,10 @@ impl Reloading {
 
 impl Sessions {
     /// Closes a session that exceeds the new limits. Returns `false` if that cannot be decided yet.
-    fn keep_to_limits(&mut self, id: ConnectionId) -> bool {
+    fn enforce_limits(&mut self, id: ConnectionId) -> bool {
         let mut is_known = true;
         self.step(id, |session, context| {
-            is_known = session.keep_to_limits(context)?;
+            is_known = session.enforce_limits(context)?;
             Ok(())
         });
         is_known

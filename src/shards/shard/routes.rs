@@ -13,8 +13,8 @@ use trunkline_base::budget::price;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::Slot;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_routing::links::{LinkFacts, LinkOrder};
-use trunkline_routing::router::{Edge, LinkMail, LinkName, Router, link_mail, relay};
+use trunkline_routing::links::{LinkCommand, LinkInfo};
+use trunkline_routing::router::{Edge, LinkControl, LinkName, Router, link_mail, relay};
 
 /// Number of patterns scanned for one page of a link's subscriptions.
 const PATTERNS_AT_ONCE: u32 = 512;
@@ -32,14 +32,14 @@ pub(super) fn relay_if_needed(settings: &Settings, router: &mut Router) {
 impl Shard {
     /// Adopts a link whose handshake is complete. This server's first subscriptions are written
     /// before any input from the remote server is read.
-    pub fn adopt_link(&mut self, facts: LinkFacts) -> ConnectionId {
+    pub fn adopt_link(&mut self, facts: LinkInfo) -> ConnectionId {
         let id = self
             .sessions
             .add(|id, context| Session::route(id, facts, context));
         self.sessions
             .step(id, |session, context| session.tick(context));
         self.sessions.set_timer(id);
-        if self.sessions.let_wait(id) {
+        if self.sessions.queue_if_unprepared(id) {
             self.sessions.effects.push(Effect::PauseReading(id));
         }
         self.sessions.settle();
@@ -59,7 +59,7 @@ impl Shard {
     }
 
     /// Executes a command from the cluster membership, unless the link has ended.
-    pub fn follow_link_order(&mut self, number: ClientNumber, order: &LinkOrder) {
+    pub fn follow_link_order(&mut self, number: ClientNumber, order: &LinkCommand) {
         self.sessions.follow_link_order(number, order);
         self.sessions.settle();
     }
@@ -67,7 +67,7 @@ impl Shard {
 
 impl Sessions {
     /// Executes a command, or forwards it to the shard to which the link has moved.
-    pub(super) fn follow_link_order(&mut self, number: ClientNumber, order: &LinkOrder) {
+    pub(super) fn follow_link_order(&mut self, number: ClientNumber, order: &LinkCommand) {
         let shard = self.router.links.shard_of(ordered(number));
         let leaving = self
             .router
@@ -76,15 +76,15 @@ impl Sessions {
             .map(|it| it.id.slot);
         if let Some(id) = self.numbered_link(number) {
             self.step_route(id, |route, context| route.follow(order, context));
-        } else if let (Some(slot), LinkOrder::Send(line)) = (leaving, order) {
+        } else if let (Some(slot), LinkCommand::Send(line)) = (leaving, order) {
             // Later lines may go straight to the link's new shard.
             self.router.write_to_link(slot, line);
         } else if let Some(shard) = shard {
-            let mail = LinkMail::Order(number, order.clone());
+            let mail = LinkControl::Order(number, order.clone());
             link_mail::mail(&mut self.router, shard, mail);
         } else if leaving.is_some() {
             self.waiting.links.keep_order(number, order.clone());
-        } else if let LinkOrder::Close(_) = order
+        } else if let LinkCommand::Close(_) = order
             && let Some(id) = self.requests.replica_links.numbered(number)
         {
             self.close(id, CloseReason::RouteRemoved);
@@ -92,7 +92,7 @@ impl Sessions {
     }
 
     /// Notifies all links of new or changed accounts.
-    pub(super) fn tell_routes_of_accounts(&mut self, changed: &BTreeSet<AccountId>) {
+    pub(super) fn notify_links_of_accounts(&mut self, changed: &BTreeSet<AccountId>) {
         let links = self.router.links.iter().chain(self.router.links.gateways());
         for id in links.map(|link| link.id).collect::<Vec<_>>() {
             self.step_route(id, |route, context| {

@@ -118,7 +118,7 @@ impl Shard {
     /// Ensures that a connection's next batch is short, even if it contains a large message.
     pub fn cut_next_batch(&mut self, id: ConnectionId) {
         if self.sessions.slots.is_current(id) {
-            self.sessions.router.outboxes.cut_next(id.slot);
+            self.sessions.router.outboxes.split_next_batch(id.slot);
         }
     }
 

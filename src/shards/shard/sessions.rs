@@ -19,7 +19,7 @@ use super::waiting::Waiting;
 use crate::session::Session;
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Ending, Handled, Requests};
-use crate::session::settings::{Concerned, Settings};
+use crate::session::settings::{AffectedSessions, Settings};
 use crate::session::status::ServerStatus;
 use crate::shard::jetstream::JetStreamAccounts;
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ pub(super) struct Sessions {
     /// During a reload, the old settings that some sessions still follow.
     pub(super) settings_before: Option<Arc<Settings>>,
     /// The sessions that the latest change of settings affects.
-    pub(super) concerned: Concerned,
+    pub(super) concerned: AffectedSessions,
     /// The version of the settings, incremented by each reload.
     pub(super) settings_number: u32,
     pub(super) status: ServerStatus,
@@ -85,7 +85,7 @@ impl Sessions {
         }
         Sessions {
             settings_before: None,
-            concerned: Concerned::All,
+            concerned: AffectedSessions::All,
             settings_number: 0,
             status: ServerStatus::default(),
             traces: Traces::new(router.lanes.shard()),
@@ -196,7 +196,7 @@ impl Sessions {
         }
         let reason = ending.reason;
         if self.traces.has_journals() {
-            self.write_up_traces();
+            self.report_traces();
         }
         self.router.charge(price::SESSION);
         self.remember(id, reason);
@@ -215,7 +215,7 @@ impl Sessions {
         };
         self.members.leave(id.slot);
         let have_ended = session.end(ending, &mut self.context());
-        if reason.is_beyond_sending() {
+        if reason.prevents_sending() {
             self.router.outboxes.discard(id.slot);
         } else {
             self.router.outboxes.seal(id.slot);
@@ -276,7 +276,7 @@ impl Sessions {
     #[inline(never)]
     fn settle_all(&mut self) {
         if self.traces.has_journals() {
-            self.write_up_traces();
+            self.report_traces();
         }
         if self.router.has_observed() {
             self.report_deliveries();
@@ -289,7 +289,7 @@ impl Sessions {
         while let Some((account, message)) = self.requests.host_messages.pop_front() {
             self.take_host_message(account, message);
         }
-        self.hand_over_frames();
+        self.dispatch_received_frames();
         while let Some(id) = self.requests.changed.pop() {
             self.follow_change(id);
             while let Some((id, reason)) = self.requests.dismissed.pop() {
@@ -349,7 +349,7 @@ impl Sessions {
         self.history.tally.linked += 1;
         self.effects.push(Effect::Linked(id));
         self.step(id, |session, context| session.tick(context));
-        self.let_wait(id);
+        self.queue_if_unprepared(id);
     }
 
     /// Sets a session's timer to its current deadline.
@@ -362,7 +362,7 @@ impl Sessions {
     /// Reports the outcome of traced messages, while the connections that received them still
     /// exist.
     #[cold]
-    fn write_up_traces(&mut self) {
+    fn report_traces(&mut self) {
         let slots = &self.slots;
         let connection = |slot| match slots.client_in(slot) {
             Some(client) => Connection {
@@ -378,9 +378,11 @@ impl Sessions {
         let router = &mut self.router;
         let server = &self.settings.info;
         for journal in self.traces.take_journals() {
-            let event = self.traces.write_up(&journal, router, server, &connection);
+            let event = self
+                .traces
+                .render_journal(&journal, router, server, &connection);
             if let Some(event) = event {
-                self.services.say_event(router, &event);
+                self.services.publish_trace_event(router, &event);
             }
         }
     }
@@ -397,21 +399,21 @@ impl Sessions {
 
     /// Handles another shard's report on a traced message.
     #[cold]
-    pub(super) fn hear_report(&mut self, report: Report<'_>) {
+    pub(super) fn handle_trace_report(&mut self, report: Report<'_>) {
         let server = &self.settings.info;
         if let Some(event) = self.traces.hear(report, &self.router, server) {
-            self.services.say_event(&mut self.router, &event);
+            self.services.publish_trace_event(&mut self.router, &event);
         }
     }
 
     /// Reports deliveries to the sessions that need to know of them.
     #[cold]
     pub(super) fn report_deliveries(&mut self) {
-        for asked in self.router.take_asked() {
+        for asked in self.router.take_reply_subjects() {
             let bytes = asked.reply.len();
             self.router
                 .charge(price::LOOK_UP + bytes / price::SUBJECT_BYTES);
-            if let Some(news) = self.news_for(asked.slot) {
+            if let Some(news) = self.pending_notifications_for(asked.slot) {
                 news.requests.push(asked);
                 continue;
             }
@@ -421,7 +423,7 @@ impl Sessions {
             });
         }
         for delivery in self.router.take_traced() {
-            if let Some(news) = self.news_for(delivery.slot) {
+            if let Some(news) = self.pending_notifications_for(delivery.slot) {
                 news.traced.push(delivery);
                 continue;
             }
@@ -493,7 +495,7 @@ impl Sessions {
     /// iteration stops there.
     pub(super) fn visit_some(
         &mut self,
-        accounts: &Concerned,
+        accounts: &AffectedSessions,
         from: Member,
         mut act: impl FnMut(&mut Sessions, ConnectionId) -> bool,
     ) -> Option<Member> {

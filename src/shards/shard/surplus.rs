@@ -50,7 +50,7 @@ impl Surplus {
         let client = sessions.slots.client_in(slot);
         if let Some(client) = client.filter(|client| client.number() == number) {
             let id = client.id();
-            sessions.close_as_too_many(id);
+            sessions.close_over_connection_limit(id);
         }
         true
     }
@@ -58,11 +58,12 @@ impl Surplus {
 
 impl Sessions {
     /// Closes a client because the connection limit is exceeded.
-    pub(super) fn close_as_too_many(&mut self, id: ConnectionId) {
+    pub(super) fn close_over_connection_limit(&mut self, id: ConnectionId) {
         if let Some(client) = self.slots.client(id) {
             let text = "maximum connections exceeded";
             let line = client.line(text);
-            self.log.add_seldom(self.now, Level::Error, text, line);
+            self.log
+                .add_rate_limited(self.now, Level::Error, text, line);
         }
         self.close(id, CloseReason::MaximumConnectionsExceeded);
     }

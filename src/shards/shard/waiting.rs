@@ -80,7 +80,7 @@ impl Sessions {
         }
         if has_begun {
             self.history.tally.pauses += 1;
-            tell_reader(self, id, Effect::PauseReading);
+            set_read_interest(self, id, Effect::PauseReading);
         }
     }
 
@@ -95,14 +95,14 @@ impl Sessions {
     /// Lets a session handle the input received during a pause.
     pub(super) fn go_on(&mut self, id: ConnectionId) {
         self.step(id, |session, context| session.resume(context));
-        self.read_on(id);
+        self.resume_reading_if_open(id);
     }
 
     /// Resumes reading from a connection, unless its session must wait for something else.
-    pub(super) fn read_on(&mut self, id: ConnectionId) {
+    pub(super) fn resume_reading_if_open(&mut self, id: ConnectionId) {
         match self.intake(id) {
             Some(intake) if intake.is_behind() => self.enqueue(id),
-            Some(intake) if intake.is_open() => tell_reader(self, id, Effect::ResumeReading),
+            Some(intake) if intake.is_open() => set_read_interest(self, id, Effect::ResumeReading),
             Some(_) | None => {}
         }
     }
@@ -146,7 +146,7 @@ impl Sessions {
 }
 
 /// Tells the driver to pause or resume reading from a connection, if it has a socket.
-fn tell_reader(sessions: &mut Sessions, id: ConnectionId, what: fn(ConnectionId) -> Effect) {
+fn set_read_interest(sessions: &mut Sessions, id: ConnectionId, what: fn(ConnectionId) -> Effect) {
     if !sessions.router.outboxes.is_sink(id.slot) {
         sessions.effects.push(what(id));
     }

@@ -6,7 +6,7 @@
 
 use super::WrongKey;
 use crate::file_name::FileName;
-use crate::format::{Found, Marks, Record, early_id};
+use crate::format::{Marks, ParsedBatch, Record, early_id};
 use crate::raft_update::{Entry, Member};
 use crate::settings::Cipher;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct EarlyFiles {
-    batches: BTreeMap<u64, Found>,
+    batches: BTreeMap<u64, ParsedBatch>,
     has_whole_log: bool,
     marks: Marks,
     pub(super) has_damaged_marks: bool,
@@ -37,7 +37,7 @@ impl EarlyFiles {
         self.has_whole_log = bytes.len() as u64 >= name.bytes();
         let id = early_id(name.wal);
         for mut rest in bytes.chunks(name.half_bytes().max(1)) {
-            while let Some(mut found) = Found::at(rest, id) {
+            while let Some(mut found) = ParsedBatch::at(rest, id) {
                 found.decrypt(id, cipher).then_some(()).ok_or(WrongKey)?;
                 rest = &rest[found.bytes()..];
                 self.batches.insert(found.head.number, found);

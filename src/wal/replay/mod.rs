@@ -10,7 +10,7 @@ mod members;
 mod stream_extents;
 
 use crate::file_name::FileName;
-use crate::format::{BLANK_FILE_HEAD, EndBlock, Found, Key, Record, number_at};
+use crate::format::{BLANK_FILE_HEAD, EndBlock, Key, ParsedBatch, Record, number_at};
 use crate::outputs::BLOCK;
 use crate::raft_update::{Entry, Member, Suspicion};
 use crate::settings::Cipher;
@@ -41,7 +41,7 @@ pub struct Reader {
 #[derive(Debug, Default)]
 struct Read {
     files: Vec<File>,
-    batches: BTreeMap<u64, Found>,
+    batches: BTreeMap<u64, ParsedBatch>,
     /// The end block with the highest number.
     end_block: Option<EndBlock>,
     /// The highest number in the head of any invalid batch, or 0.
@@ -176,7 +176,7 @@ impl Reader {
         let has_head = name.kib == 0 || bytes.starts_with(&BLANK_FILE_HEAD);
         let bytes = if name.kib == 0 { &[] } else { bytes };
         while at < bytes.len() {
-            let Some(mut found) = Found::at(&bytes[at..], name.wal) else {
+            let Some(mut found) = ParsedBatch::at(&bytes[at..], name.wal) else {
                 let end_blocks = [read.end_block.take(), EndBlock::at(&bytes[at..], name.wal)];
                 read.end_block = end_blocks.into_iter().flatten().max_by_key(|it| it.number);
                 read.begun = read

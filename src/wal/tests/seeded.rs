@@ -4,7 +4,7 @@ use super::owners::Doing;
 use super::world::{PLAIN, World};
 use crate::BLOCK;
 use crate::Suspicion;
-use crate::format::Found;
+use crate::format::ParsedBatch;
 use std::time::Duration;
 use trunkline_log::testing::seeds;
 
@@ -155,7 +155,7 @@ fn damage_of_a_block_loses_only_the_members_in_its_batch() {
         for (name, bytes) in &world.disk.files {
             let mut batch = (0..0, Vec::new());
             for at in (0..bytes.len()).step_by(BLOCK) {
-                if let Some(mut found) = Found::at(&bytes[at..], name.wal) {
+                if let Some(mut found) = ParsedBatch::at(&bytes[at..], name.wal) {
                     assert!(found.decrypt(name.wal, world.settings.cipher.as_deref()));
                     let streams = found.content().unwrap().records.into_iter().map(|it| it.0);
                     batch = (at..at + found.blocks() * BLOCK, streams.collect());

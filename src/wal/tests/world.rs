@@ -3,8 +3,8 @@
 use super::owners::{Doing, Stream, Voter, noise, tickets, write_at};
 use crate::testing::{Disk, Done, Job, WeakCipher};
 use crate::{
-    Chore, Cipher, Deferral, Inheritance, Member, News, Note, Output, Receipt, Replay, Settings,
-    Suspicion, Update, Wal, eligible,
+    Chore, Cipher, Deferral, Inheritance, Member, MemberEvent, Note, Output, Receipt, Replay,
+    Settings, Suspicion, Update, Wal, eligible,
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -330,16 +330,16 @@ impl World {
             Output::FileDone(owner, ticket, result) if ticket == self.tickets[1] => {
                 self.streams.get_mut(&owner)?.is_done(result.is_ok());
             }
-            Output::News(_, stream, news) => {
+            Output::MemberEvent(_, stream, news) => {
                 let voter = self.voters.get_mut(&stream)?;
                 match news {
-                    News::Durable { number, receipt } => voter.is_durable(number, receipt),
-                    News::Written { number } => {
+                    MemberEvent::Durable { number, receipt } => voter.is_durable(number, receipt),
+                    MemberEvent::Written { number } => {
                         voter.written = number;
                         self.written_news += 1;
                     }
-                    News::Fault(_) => voter.has_fault = true,
-                    News::Store => voter.is_asked = true,
+                    MemberEvent::Fault(_) => voter.has_fault = true,
+                    MemberEvent::Store => voter.is_asked = true,
                 }
             }
             Output::Note(shard, note) => self.tasks.push((shard.index(), Task::Note(note))),

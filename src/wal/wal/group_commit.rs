@@ -2,9 +2,9 @@
 //! handling its result. *Hot path.*
 
 use super::{BatchInFlight, EarlierRuns, Retirement, Wal};
-use crate::file_ring::{Demand, RETRY_AFTER};
+use crate::file_ring::{FileDemand, RETRY_AFTER};
 use crate::format::{Batch, Head, Key};
-use crate::output_queue::Purpose;
+use crate::output_queue::ChorePurpose;
 use crate::outputs::{BLOCK, Chore, Output, Write};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -57,11 +57,11 @@ impl<O: Copy + Ord> Wal<O> {
         self.members.has_work() || self.write_behind.has_work()
     }
 
-    fn demand(&self) -> Demand {
+    fn demand(&self) -> FileDemand {
         let must_supersede = matches!(self.earlier, EarlierRuns::Counting(_));
         let is_busy = self.write_behind.is_busy(self.now) && !self.is_stopping;
         let has_nothing = self.members.count() == 0 && self.write_behind.is_idle();
-        Demand {
+        FileDemand {
             live: self.members.live_bytes + self.write_behind.bytes,
             wants_files: self.has_records() || must_supersede || is_busy,
             is_blocked: self.is_blocked,
@@ -84,7 +84,7 @@ impl<O: Copy + Ord> Wal<O> {
         if matches!(self.earlier, EarlierRuns::RemoveAt(at) if at <= self.now) {
             let run = self.settings.run;
             let outputs = &mut self.outputs;
-            outputs.chore(Purpose::RemoveEarlier, Chore::RemoveEarlier { run });
+            outputs.chore(ChorePurpose::RemoveEarlier, Chore::RemoveEarlier { run });
             self.earlier = EarlierRuns::BeingRemoved;
         }
         if let Some(in_flight) = &mut self.in_flight
@@ -175,7 +175,7 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    fn retire(&mut self, demand: Demand) {
+    fn retire(&mut self, demand: FileDemand) {
         let (before, is_urgent) = self.ring.to_retire(demand).unwrap_or((0, false));
         let is_new = before > self.retirement.before;
         let is_patient = self.retirement.urgent_at != Now::NEVER;
@@ -384,7 +384,7 @@ impl<O: Copy + Ord> Wal<O> {
         };
         let is_new = std::mem::replace(&mut self.fault, fault).is_none();
         if let Some(error) = fault.filter(|_| is_new) {
-            self.members.tell_fault(error, &mut self.outputs);
+            self.members.report_write_error(error, &mut self.outputs);
             self.write_behind
                 .change_active(&self.view(), &mut self.outputs, |_, _| {});
         }

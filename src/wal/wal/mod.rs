@@ -7,7 +7,7 @@ use crate::early_log::{EarlyChore, EarlyLog};
 use crate::file_ring::{FileRing, RETRY_AFTER};
 use crate::format::{Head, Key};
 use crate::member_table::MemberTable;
-use crate::output_queue::{OutputQueue, Purpose};
+use crate::output_queue::{ChorePurpose, OutputQueue};
 use crate::outputs::{ChoreId, Note, Output, Write};
 use crate::raft_update::Update;
 use crate::replay::Inheritance;
@@ -198,27 +198,29 @@ impl<O: Copy + Ord> Wal<O> {
         self.wake(now);
         let purpose = self.outputs.chores.remove(&id).expect("a chore is out");
         match purpose {
-            Purpose::Make(name) => self.ring.made(name, result, self.now),
-            Purpose::Zero(name) => self.ring.zeroed(name, result.is_ok()),
-            Purpose::Remove(name) => self.ring.removed(name, result.is_ok(), self.now),
-            Purpose::Early(chore) => self.early.chore_done(chore, result.is_ok(), self.now),
-            Purpose::RemoveEarlier if result.is_ok() => {
+            ChorePurpose::Make(name) => self.ring.made(name, result, self.now),
+            ChorePurpose::Zero(name) => self.ring.zeroed(name, result.is_ok()),
+            ChorePurpose::Remove(name) => self.ring.removed(name, result.is_ok(), self.now),
+            ChorePurpose::Early(chore) => self.early.chore_done(chore, result.is_ok(), self.now),
+            ChorePurpose::RemoveEarlier if result.is_ok() => {
                 self.earlier = EarlierRuns::Gone;
                 self.ring.has_new_room();
             }
-            Purpose::RemoveEarlier => {
+            ChorePurpose::RemoveEarlier => {
                 self.earlier = EarlierRuns::RemoveAt(self.now.after(RETRY_AFTER))
             }
-            Purpose::Append(stream) => {
+            ChorePurpose::Append(stream) => {
                 let view = self.view();
                 self.write_behind
                     .appended(stream, result, &view, &mut self.outputs);
             }
         }
         let is_for_erasure = match purpose {
-            Purpose::Make(_) => !self.ring.can_rotate(),
-            Purpose::Early(chore) => matches!(chore, EarlyChore::RemoveMarks | EarlyChore::Remove),
-            _ => matches!(purpose, Purpose::Remove(_)),
+            ChorePurpose::Make(_) => !self.ring.can_rotate(),
+            ChorePurpose::Early(chore) => {
+                matches!(chore, EarlyChore::RemoveMarks | EarlyChore::Remove)
+            }
+            _ => matches!(purpose, ChorePurpose::Remove(_)),
         };
         if result.is_err() && is_for_erasure && self.is_erasing() {
             self.erasure_fault = result.err();

@@ -4,7 +4,7 @@
 
 use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
-use trunkline::auth::{Attribute, CertificateFacts, Claim, Directory, Name, NonceKey, Verdict};
+use trunkline::auth::{Attribute, CertificateNames, Claim, Directory, Name, NonceKey, Verdict};
 use trunkline::base::ids::{AccountId, ClientNumber};
 use trunkline::config::tls::{HandshakeFirst, TlsVersion};
 use trunkline::config::{Options, Tls};
@@ -142,19 +142,19 @@ fn options(input: &Input<'_>) -> Options {
     }
 }
 
-fn facts(certificate: &Certificate<'_>) -> CertificateFacts {
+fn facts(certificate: &Certificate<'_>) -> CertificateNames {
     let attribute = |(oid, value): &(u8, &str)| Attribute {
         oid: OIDS[usize::from(*oid) % OIDS.len()].to_owned(),
         value: (*value).to_owned(),
     };
     let name = |attributes: &Vec<(u8, &str)>| attributes.iter().map(attribute).collect();
-    CertificateFacts {
+    CertificateNames {
         emails: certificate
             .emails
             .iter()
             .map(|email| (*email).to_owned())
             .collect(),
         subject: certificate.subject.iter().map(name).collect(),
-        ..CertificateFacts::default()
+        ..CertificateNames::default()
     }
 }

@@ -10,7 +10,7 @@ use libfuzzer_sys::fuzz_target;
 use link_words::{Part, SERVER_ID, Server};
 use trunkline::config::Options;
 use trunkline::config::gateway::Gateway;
-use trunkline::links::{EdgeFacts, LinkKind, Share};
+use trunkline::links::{EdgeInfo, LinkKind, Share};
 use trunkline::protocol::route::marks::{Mark, may_be_marked};
 
 const VERBS: [&str; 9] = [
@@ -53,7 +53,7 @@ fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
         (None, true),
     ];
     let links = links.map(|(kind, is_trunkline)| {
-        let edge = kind.map(|kind| EdgeFacts::new(kind, "west".to_owned()));
+        let edge = kind.map(|kind| EdgeInfo::new(kind, "west".to_owned()));
         server.link(Share::everything(), edge, is_trunkline)
     });
     for (from, part) in &parts {

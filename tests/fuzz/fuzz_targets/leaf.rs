@@ -11,9 +11,9 @@ use link_words::{Part, Server, address};
 use trunkline::base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline::config::Options;
 use trunkline::config::leafnodes::Leafnodes;
-use trunkline::links::{EdgeFacts, LinkKind, Share};
+use trunkline::links::{EdgeInfo, LinkKind, Share};
 use trunkline::model::{Auth, ConnectionType, Credentials, Permissions, Secret, User};
-use trunkline::wire::handshake::{ClientFacts, Greeting};
+use trunkline::wire::handshake::{HandshakeInfo, Greeting};
 
 const SECRET: &str = "secret";
 const LOGIN: &str = r#"CONNECT {"user":"leaf","pass":"leaf","headers":true,"server_id":"L"}"#;
@@ -63,10 +63,10 @@ fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
     let mut server = Server::new(&options(), CLIENT);
     let route = server.link(Share::everything(), None, true);
     server.receive(route, b"RS+ $G >\r\nRS+ $G a q 2\r\n", cut);
-    let hub = EdgeFacts {
+    let hub = EdgeInfo {
         deny_imports: vec![SECRET.to_owned()],
         deny_exports: vec![SECRET.to_owned()],
-        ..EdgeFacts::new(LinkKind::Hub, "hub".to_owned())
+        ..EdgeInfo::new(LinkKind::Hub, "hub".to_owned())
     };
     let hub = server.link(Share::only("$G".to_owned()), Some(hub), true);
     let [stranger, known] = [2, 3].map(|number| accept(&mut server, number));
@@ -123,6 +123,6 @@ fn accept(server: &mut Server, number: u64) -> ConnectionId {
     let shard = &mut server.shard;
     let id = shard.admit(ClientNumber(number), address(), ConnectionType::Leafnode);
     shard.greet(id, Greeting::PLAIN);
-    shard.open(id, ClientFacts::default());
+    shard.open(id, HandshakeInfo::default());
     id
 }

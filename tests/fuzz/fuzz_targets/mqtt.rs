@@ -207,7 +207,7 @@ fn deliver(sent: &Publish<'_>, version: Version) {
         store_id: 0,
         own: 0,
     });
-    let taken = window.take_kept(delivery, false, &mut Scratch::default(), &mut bytes);
+    let taken = window.push_stored(delivery, false, &mut Scratch::default(), &mut bytes);
     assert_eq!(taken, Taken::Yes);
     let head = packet::head(&bytes).unwrap().unwrap();
     assert_eq!(head.end, bytes.len());

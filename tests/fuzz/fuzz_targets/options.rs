@@ -76,7 +76,7 @@ fuzz_target!(|file: &[u8]| {
     match request.configure(&OneFile(file)) {
         Ok(configured) => {
             check(&configured.options);
-            let again = request.configure_again(&OneFile(file), &configured.options.accounts);
+            let again = request.reconfigure(&OneFile(file), &configured.options.accounts);
             let again = again.expect("what was right is right again").options;
             assert_eq!(again, configured.options);
         }

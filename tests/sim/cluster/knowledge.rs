@@ -9,7 +9,7 @@ use trunkline::model::predefined;
 use trunkline::session::route::RemoteSubscription;
 use trunkline::shard::Shard;
 use trunkline::shard::command::{Command, Outcome};
-use trunkline::shard::survey::{EdgeCursor, EdgeDetail, SurveyPage, SurveyQuery, WantedEdges};
+use trunkline::shard::survey::{EdgeCursor, EdgeDetail, EdgeFilter, SurveyPage, SurveyQuery};
 
 /// Without origins and weights, and without the subscriptions of the servers themselves.
 pub(super) fn known_on(shard: &mut Shard, family: Family, link: ClientNumber) -> Wishes {
@@ -42,10 +42,10 @@ fn of_route(shard: &mut Shard, link: ClientNumber) -> Vec<RemoteSubscription> {
 }
 
 fn of_edge(shard: &Shard, family: Family, link: ClientNumber) -> Vec<RemoteSubscription> {
-    let wanted = Arc::new(WantedEdges {
+    let wanted = Arc::new(EdgeFilter {
         numbers: Some([link].into()),
         detail: EdgeDetail::Listed,
-        ..WantedEdges::all(family)
+        ..EdgeFilter::all(family)
     });
     let mut all = Vec::new();
     let mut cursor = Some(EdgeCursor::default());

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::ClientNumber;
-use trunkline::links::{Family, Link, LinkFacts, LinkKind, RouteSlot, Share};
+use trunkline::links::{Family, Link, LinkInfo, LinkKind, RouteSlot, Share};
 use trunkline::protocol::route::greeting::RouteInfo;
 use trunkline::session::settings::Settings;
 
@@ -205,7 +205,7 @@ impl Network {
         }
     }
 
-    fn adopt(&mut self, index: usize, side: usize, facts: LinkFacts) {
+    fn adopt(&mut self, index: usize, side: usize, facts: LinkInfo) {
         let end = &mut self.cables[index].ends[side];
         let socket = self.hosts[end.host].sockets.len();
         self.hosts[end.host].adopt(socket, facts);

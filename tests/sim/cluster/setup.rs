@@ -11,7 +11,7 @@ use trunkline::config::cluster::Compression;
 use trunkline::config::gateway::Gateway;
 use trunkline::config::leafnodes::Leafnodes;
 use trunkline::config::{Cluster, Options};
-use trunkline::links::{EdgeFacts, Link, LinkFacts, LinkKind, Share};
+use trunkline::links::{EdgeInfo, Link, LinkInfo, LinkKind, Share};
 use trunkline::model::{Auth, Credentials, Permissions, Secret, User};
 use trunkline::protocol::info::ServerInfo;
 use trunkline::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL, RouteInfo};
@@ -110,10 +110,10 @@ impl Setup<'_> {
     }
 
     /// For a route or a gateway to the server `other`.
-    pub(super) fn facts(self, link: Link, other: usize, kind: LinkKind, share: Share) -> LinkFacts {
+    pub(super) fn facts(self, link: Link, other: usize, kind: LinkKind, share: Share) -> LinkInfo {
         let cluster = self.map.sites[self.map.site_of(other)].name.clone();
-        LinkFacts {
-            edge: (kind != LinkKind::Route).then(|| Box::new(EdgeFacts::new(kind, cluster))),
+        LinkInfo {
+            edge: (kind != LinkKind::Route).then(|| Box::new(EdgeInfo::new(kind, cluster))),
             link,
             address: ([127, 0, 0, 1], 6222).into(),
             server_id: id_of(other),
@@ -162,7 +162,7 @@ impl Setup<'_> {
         other: usize,
         site: usize,
         answer: RouteInfo,
-    ) -> LinkFacts {
+    ) -> LinkInfo {
         let uplink = self.map.sites[site].uplink.expect("a leaf site");
         let kind = if uplink.hub_dials {
             LinkKind::Spoke
@@ -170,15 +170,15 @@ impl Setup<'_> {
             LinkKind::Hub
         };
         let [deny_imports, deny_exports] = self.denied(uplink, false);
-        let edge = EdgeFacts {
+        let edge = EdgeInfo {
             remote_account: answer.remote_account,
             is_isolated: self.is_isolated(uplink) && uplink.hub_dials,
             deny_imports,
             deny_exports,
-            ..EdgeFacts::new(kind, answer.cluster)
+            ..EdgeInfo::new(kind, answer.cluster)
         };
         let share = Share::only(geography::name_of(uplink.account).to_owned());
-        LinkFacts {
+        LinkInfo {
             edge: Some(Box::new(edge)),
             is_dialled: true,
             import: answer.import,

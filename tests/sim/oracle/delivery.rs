@@ -111,16 +111,17 @@ impl Oracle {
     /// Messages of one publisher come in order, and causes before their effects.
     fn check_order(&mut self, at: usize, index: usize, place: &Place, what: &str) -> Checked {
         // A response goes to the requester's shard, and only from there to others of its account.
-        let asked_by = match place.way {
+        let set_request_guard = match place.way {
             Way::Response { request } => request.checked_sub(self.first),
             _ => None,
         };
-        let asked_by = asked_by.map(|at| usize::try_from(at).expect("of this round"));
-        let asked_by = asked_by.map(|at| self.messages[at].client);
+        let set_request_guard =
+            set_request_guard.map(|at| usize::try_from(at).expect("of this round"));
+        let set_request_guard = set_request_guard.map(|at| self.messages[at].client);
         let message = &self.messages[at];
         let subscription = &mut self.subscriptions[index];
         let may_be_late = place.way == Way::Passing
-            || asked_by.is_some_and(|client| client != subscription.client);
+            || set_request_guard.is_some_and(|client| client != subscription.client);
         if may_be_late {
             return Ok(());
         }

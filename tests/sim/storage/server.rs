@@ -238,7 +238,7 @@ impl Server {
         for _ in 0..TURNS_MAX {
             running.retain(|index| {
                 self.host.turn(*index, now, rngs);
-                self.host.shards[*index].has_files_out()
+                self.host.shards[*index].has_file_io_in_flight()
             });
             if running.is_empty() {
                 return;

@@ -26,7 +26,7 @@ impl Api {
             inbox,
             api_prefix: target.api_prefix.clone(),
             asked: 0,
-            answer_within: ANSWER_WITHIN,
+            answer_within: RESPONSE_TIMEOUT,
         })
     }
 
@@ -162,5 +162,5 @@ impl Api {
 /// Precedes the number in a reply subject.
 const NUMBERED: &str = "m";
 /// Default request timeout. Deleting a large stream can take several seconds.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(50);

@@ -8,7 +8,7 @@
 //! shows up in the latencies, and only a message that never gets a response counts as unanswered.
 
 use super::answer::Answer;
-use super::audit::bond;
+use super::audit::ack_hash;
 use crate::load::counters::Counters;
 use crate::record::Verdict;
 use crate::scenario::{JetStream, Scenario, Work};
@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 #[derive(Debug)]
-pub(in crate::load) struct Asks {
+pub(in crate::load) struct PendingPublishes {
     publisher: u16,
     publishers: u32,
     work: Work,
@@ -34,18 +34,18 @@ pub(in crate::load) struct Asks {
     /// The number of the oldest message in `open`.
     first: u64,
     /// The in-flight messages, by number. An entry is `None` once answered.
-    open: VecDeque<Option<Question>>,
+    open: VecDeque<Option<InFlightPublish>>,
     in_flight: u64,
     /// Messages that have timed out, by their numbers.
-    expired: BTreeMap<u64, Question>,
+    expired: BTreeMap<u64, InFlightPublish>,
     is_verified: bool,
     is_replicated: bool,
-    answered: Answered,
+    answered: AckSummary,
 }
 
 /// A message that is waiting for its response.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::load) struct Question {
+pub(in crate::load) struct InFlightPublish {
     pub(in crate::load) subject: u32,
     /// The position among this publisher's messages to this subject class.
     pub(in crate::load) sequence: u32,
@@ -56,9 +56,9 @@ pub(in crate::load) struct Question {
 
 /// A summary of the server's responses to one publisher.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(in crate::load) struct Answered {
+pub(in crate::load) struct AckSummary {
     pub(in crate::load) verdict: Verdict,
-    /// The sum of the [`bond`]s of all acknowledged messages.
+    /// The sum of the [`ack_hash`]s of all acknowledged messages.
     pub(in crate::load) bonds: u64,
     /// The last acknowledged put of each key of this publisher.
     pub(in crate::load) last: Vec<Option<Put>>,
@@ -81,18 +81,18 @@ pub(in crate::load) struct Put {
     pub(in crate::load) revision: u64,
 }
 
-impl Asks {
+impl PendingPublishes {
     pub(in crate::load) fn new(
         publisher: u16,
         scenario: &Scenario,
         jetstream: &JetStream,
         inbox: String,
-    ) -> Asks {
+    ) -> PendingPublishes {
         let keys = match jetstream.work {
             Work::Put => scenario.subjects.count.div_ceil(scenario.publishers),
             _ => 0,
         };
-        Asks {
+        PendingPublishes {
             publisher,
             publishers: scenario.publishers,
             work: jetstream.work,
@@ -107,9 +107,9 @@ impl Asks {
             expired: BTreeMap::new(),
             is_verified: scenario.verify,
             is_replicated: jetstream.replicas > 1,
-            answered: Answered {
+            answered: AckSummary {
                 last: vec![None; keys as usize],
-                ..Answered::default()
+                ..AckSummary::default()
             },
         }
     }
@@ -130,7 +130,7 @@ impl Asks {
     }
 
     #[inline]
-    pub(in crate::load) fn note(&mut self, question: Question) {
+    pub(in crate::load) fn note(&mut self, question: InFlightPublish) {
         self.open.push_back(Some(question));
         self.in_flight += 1;
     }
@@ -220,7 +220,7 @@ impl Asks {
     fn acknowledge(
         &mut self,
         answer: Answer,
-        question: &Question,
+        question: &InFlightPublish,
         now_ns: u64,
         counters: &mut Counters,
     ) {
@@ -237,8 +237,8 @@ impl Asks {
         };
         self.count_success(question, question.payload_bytes as usize, now_ns, counters);
         let stream = question.subject % self.streams;
-        let bond = bond(stream, revision, self.publisher, question.sequence);
-        self.answered.bonds = self.answered.bonds.wrapping_add(bond);
+        let ack_hash = ack_hash(stream, revision, self.publisher, question.sequence);
+        self.answered.bonds = self.answered.bonds.wrapping_add(ack_hash);
         if self.work == Work::Put {
             let sequence = question.sequence;
             let last = &mut self.answered.last[(question.subject / self.publishers) as usize];
@@ -251,7 +251,7 @@ impl Asks {
     #[inline]
     fn count_success(
         &self,
-        question: &Question,
+        question: &InFlightPublish,
         payload_bytes: usize,
         now_ns: u64,
         counters: &mut Counters,
@@ -270,7 +270,7 @@ impl Asks {
     #[cold]
     fn reject(
         &mut self,
-        question: &Question,
+        question: &InFlightPublish,
         reason: impl FnOnce() -> String,
         now_ns: u64,
         counters: &mut Counters,
@@ -281,7 +281,7 @@ impl Asks {
         self.mark_unconfirmed(question);
     }
 
-    fn mark_unconfirmed(&mut self, question: &Question) {
+    fn mark_unconfirmed(&mut self, question: &InFlightPublish) {
         let class = question.subject % self.classes;
         if let Some(overdue) = self.answered.overdue.get_mut(&class) {
             overdue.remove(question.sequence);
@@ -293,7 +293,7 @@ impl Asks {
     /// Removes and returns the message that a response with this subject belongs to. A second
     /// response counts as a duplicate.
     #[inline]
-    fn question(&mut self, subject: &[u8]) -> Option<Question> {
+    fn question(&mut self, subject: &[u8]) -> Option<InFlightPublish> {
         let digits = subject.get(self.fixed_length..).unwrap_or_default();
         let Some(number) = decimal::read(digits) else {
             self.answered.verdict.unexpected += 1;
@@ -312,7 +312,7 @@ impl Asks {
 
     /// Removes the unanswered message with this number.
     #[inline]
-    fn take(&mut self, number: u64) -> Option<Question> {
+    fn take(&mut self, number: u64) -> Option<InFlightPublish> {
         let Some(offset) = number.checked_sub(self.first) else {
             let question = self.expired.remove(&number)?;
             let overdue = self.answered.overdue.entry(question.subject % self.classes);
@@ -330,7 +330,7 @@ impl Asks {
 
     /// Returns the final summary. `is_complete` means that the server had time to respond to every
     /// message.
-    pub(in crate::load) fn result(mut self, is_complete: bool) -> Answered {
+    pub(in crate::load) fn result(mut self, is_complete: bool) -> AckSummary {
         self.expire(u64::MAX);
         for question in mem::take(&mut self.expired).values() {
             self.answered.verdict.unanswered += u64::from(is_complete);
@@ -350,20 +350,20 @@ fn status_of(header: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    fn asks(count: u32) -> Asks {
+    fn asks(count: u32) -> PendingPublishes {
         asks_for(count, Work::Publish)
     }
 
-    fn asks_for(count: u32, work: Work) -> Asks {
+    fn asks_for(count: u32, work: Work) -> PendingPublishes {
         let jetstream = JetStream {
             work,
             ..JetStream::default()
         };
         let inbox = "_INBOX.a.3.".to_owned();
-        let mut asks = Asks::new(3, &Scenario::default(), &jetstream, inbox);
+        let mut asks = PendingPublishes::new(3, &Scenario::default(), &jetstream, inbox);
         for sequence in 0..count {
             assert_eq!(asks.reply(), format!("_INBOX.a.3.{sequence}").as_bytes());
-            asks.note(Question {
+            asks.note(InFlightPublish {
                 subject: 0,
                 sequence,
                 payload_bytes: 128,
@@ -374,7 +374,7 @@ mod tests {
         asks
     }
 
-    fn answer(asks: &mut Asks, subject: &str, payload: &str) -> Counters {
+    fn answer(asks: &mut PendingPublishes, subject: &str, payload: &str) -> Counters {
         let message = Message {
             subscription: Some(1),
             subject: subject.as_bytes(),
@@ -390,7 +390,7 @@ mod tests {
 
     const STORED: &str = r#"{"stream":"S","seq":1}"#;
 
-    fn verdict(asks: Asks) -> Verdict {
+    fn verdict(asks: PendingPublishes) -> Verdict {
         asks.result(true).verdict
     }
 

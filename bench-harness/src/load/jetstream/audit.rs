@@ -2,7 +2,8 @@
 //!
 //! - Each message must be stored once, in its publisher's order ([`Track`]), and with its id.
 //! - Each ack must name the sequence that its message really has. To check this without per-message
-//!   memory, both sides sum a hash of sequence and message ([`bond`]), and the sums must be equal.
+//!   memory, both sides sum a hash of sequence and message ([`ack_hash`]), and the sums must be
+//!   equal.
 //! - An unacknowledged message may be missing or stored at any position, but only once. A message
 //!   acknowledged after its timeout must be stored, at any position. Both kinds are excluded from
 //!   the tracks, which see the other messages renumbered without gaps.
@@ -108,8 +109,8 @@ impl Audit<'_> {
         if ledger.unconfirmed.contains(sequence) {
             self.stored.unacknowledged += 1;
         } else {
-            let bond = bond(self.stream, stored.sequence, publisher, sequence);
-            self.bonds = self.bonds.wrapping_add(bond);
+            let ack_hash = ack_hash(self.stream, stored.sequence, publisher, sequence);
+            self.bonds = self.bonds.wrapping_add(ack_hash);
         }
     }
 
@@ -151,7 +152,7 @@ impl Audit<'_> {
 
 /// A hash that binds a message to its sequence in a stream.
 #[inline]
-pub(super) fn bond(stream: u32, stored: u64, publisher: u16, sequence: u32) -> u64 {
+pub(super) fn ack_hash(stream: u32, stored: u64, publisher: u16, sequence: u32) -> u64 {
     let message = u64::from(sequence) | u64::from(publisher) << 32;
     let place = Rng::new(stored ^ u64::from(stream) << 44).number();
     Rng::new(place ^ message).number()
@@ -159,7 +160,7 @@ pub(super) fn bond(stream: u32, stored: u64, publisher: u16, sequence: u32) -> u
 
 #[cfg(test)]
 mod tests {
-    use super::super::Answered;
+    use super::super::AckSummary;
     use super::*;
     use crate::record::Verdict;
     use crate::scenario::subjects::Names;
@@ -168,19 +169,19 @@ mod tests {
     /// Two publishers with three messages each, stored alternately.
     fn sent() -> Vec<Sent> {
         let bonds = |publisher: u16| {
-            let bond = |sequence: u32| {
+            let ack_hash = |sequence: u32| {
                 let stored = u64::from(2 * sequence) + u64::from(publisher) + 1;
-                bond(0, stored, publisher, sequence)
+                ack_hash(0, stored, publisher, sequence)
             };
-            (0..3).map(bond).fold(0, u64::wrapping_add)
+            (0..3).map(ack_hash).fold(0, u64::wrapping_add)
         };
         let of = |publisher| Sent {
             publisher,
             of_class: vec![3],
             verdict: Verdict::default(),
-            answered: Answered {
+            answered: AckSummary {
                 bonds: bonds(publisher),
-                ..Answered::default()
+                ..AckSummary::default()
             },
         };
         vec![of(0), of(1)]
@@ -257,12 +258,12 @@ mod tests {
     #[test]
     fn only_acknowledged_messages_can_be_lost() {
         let audit = |stream: &[u32]| {
-            let mut answered = Answered::default();
+            let mut answered = AckSummary::default();
             answered.unconfirmed.entry(0).or_default().insert(1);
             answered.overdue.entry(0).or_default().insert(3);
             for (sequence, stored) in stream.iter().zip(1..).filter(|(it, _)| **it != 1) {
-                let bond = bond(0, stored, 0, *sequence);
-                answered.bonds = answered.bonds.wrapping_add(bond);
+                let ack_hash = ack_hash(0, stored, 0, *sequence);
+                answered.bonds = answered.bonds.wrapping_add(ack_hash);
             }
             let sent = Sent {
                 publisher: 0,

@@ -42,7 +42,7 @@ use crate::scenario::{JetStream, Scenario, Work};
 use crate::verification;
 pub(crate) use answer::Answer;
 pub(crate) use api::Api;
-pub(super) use asks::{Answered, Asks, Question};
+pub(super) use asks::{AckSummary, InFlightPublish, PendingPublishes};
 use audit::Audit;
 use backlog::Backlog;
 use config::{consumer_config, consumer_name};
@@ -204,7 +204,7 @@ impl<'a> Streams<'a> {
             publisher: 0,
             of_class: self.filled.clone(),
             verdict: Verdict::default(),
-            answered: Answered::default(),
+            answered: AckSummary::default(),
         })
     }
 
@@ -261,13 +261,13 @@ impl<'a> Streams<'a> {
         let sent = &evidence.sent;
         match self.jetstream.work {
             _ if !self.scenario.verify || !self.is_prepared => Ok(Findings::default()),
-            Work::Publish => self.persist(|server| self.audit_messages(server, sent)),
-            Work::Put => self.persist(|server| self.audit_values(server, sent)),
+            Work::Publish => self.with_retries(|server| self.audit_messages(server, sent)),
+            Work::Put => self.with_retries(|server| self.audit_values(server, sent)),
             Work::Get => Ok(Findings::default()),
             // In a split run, the subscribers may delete the streams while they are being read.
             Work::Live if self.role.is_none() => {
                 let of_acks = self.audit_consumers(evidence)?;
-                let mut findings = self.persist(|server| self.audit_messages(server, sent))?;
+                let mut findings = self.with_retries(|server| self.audit_messages(server, sent))?;
                 verification::add(&mut findings.verdict, &of_acks.verdict);
                 findings.complaints.extend(of_acks.complaints);
                 Ok(findings)
@@ -281,7 +281,7 @@ impl<'a> Streams<'a> {
     fn audit_consumers(&self, evidence: &Evidence) -> Result<Findings, LoadError> {
         match self.backlog() {
             Some(backlog) if evidence.is_complete && self.jetstream.is_acknowledged() => {
-                self.persist(|server| audit_acks(server, &backlog))
+                self.with_retries(|server| audit_acks(server, &backlog))
             }
             _ => Ok(Findings::default()),
         }
@@ -299,7 +299,7 @@ impl<'a> Streams<'a> {
 
     fn audit_messages(&self, server: &Target, sent: &[Sent]) -> Result<Findings, LoadError> {
         let mut audit = Audit::new(sent, Envelopes::new(self.scenario, &self.names));
-        let mut keeper = Keeper::open(server)?;
+        let mut keeper = StreamClient::open(server)?;
         // Publishers number their messages for each class, and each filter of a stream is a class.
         for class in 0..self.jetstream.classes() {
             let prefix = self.names.prefix(class);
@@ -320,8 +320,8 @@ impl<'a> Streams<'a> {
         if left.is_empty() {
             return Ok(());
         }
-        let deleted = self.persist(|server| {
-            let mut keeper = Keeper::open(server)?;
+        let deleted = self.with_retries(|server| {
+            let mut keeper = StreamClient::open(server)?;
             while let [name, rest @ ..] = left {
                 keeper.delete(name)?;
                 left = rest;
@@ -339,7 +339,7 @@ impl<'a> Streams<'a> {
 
     /// Calls `request` with each server of the pool in turn, until it succeeds or `patience`
     /// elapses. Returns the last error from a server that was reachable.
-    fn persist<T>(
+    fn with_retries<T>(
         &self,
         mut request: impl FnMut(&Target) -> Result<T, LoadError>,
     ) -> Result<T, LoadError> {
@@ -373,7 +373,7 @@ fn audit_acks(server: &Target, backlog: &Backlog) -> Result<Findings, LoadError>
     let begun = Instant::now();
     let mut left = backlog.count(api)?;
     while left > 0 && begun.elapsed() < ACKS_WITHIN {
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
         left = backlog.count(api)?;
     }
     let mut findings = Findings::default();
@@ -396,16 +396,16 @@ impl Drop for Streams<'_> {
 }
 
 /// A connection to the server that stores the streams.
-enum Keeper {
+enum StreamClient {
     JetStream(Box<Api>),
     Redis(Box<Redis>),
 }
 
-impl Keeper {
-    fn open(target: &Target) -> Result<Keeper, LoadError> {
+impl StreamClient {
+    fn open(target: &Target) -> Result<StreamClient, LoadError> {
         match target.protocol {
-            Protocol::Resp => Redis::open(target).map(Box::new).map(Keeper::Redis),
-            _ => Api::open(target).map(Box::new).map(Keeper::JetStream),
+            Protocol::Resp => Redis::open(target).map(Box::new).map(StreamClient::Redis),
+            _ => Api::open(target).map(Box::new).map(StreamClient::JetStream),
         }
     }
 
@@ -415,20 +415,20 @@ impl Keeper {
         each: &mut dyn FnMut(&Stored<'_>),
     ) -> Result<(), LoadError> {
         match self {
-            Keeper::JetStream(api) => read(api, &name.stream, each),
-            Keeper::Redis(redis) => redis.read(name, each),
+            StreamClient::JetStream(api) => read(api, &name.stream, each),
+            StreamClient::Redis(redis) => redis.read(name, each),
         }
     }
 
     fn delete(&mut self, name: &StreamName) -> Result<(), LoadError> {
         match self {
-            Keeper::JetStream(api) => {
+            StreamClient::JetStream(api) => {
                 match api.request(&format!("STREAM.DELETE.{}", name.stream), &json!({})) {
                     Err(error) if replicas::is_gone(&error) => Ok(()),
                     other => other.map(drop),
                 }
             }
-            Keeper::Redis(redis) => redis.delete(name),
+            StreamClient::Redis(redis) => redis.delete(name),
         }
     }
 }
@@ -437,5 +437,5 @@ impl Keeper {
 /// connection with 64 MiB pending, and drops publishes if a stream has 128 MiB pending.
 const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 const ACKS_WITHIN: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_AFTER: Duration = Duration::from_millis(200);

@@ -64,7 +64,7 @@ impl Redis {
         let begun = Instant::now();
         let mut is_over = false;
         while !is_over {
-            if begun.elapsed() > ANSWER_WITHIN {
+            if begun.elapsed() > RESPONSE_TIMEOUT {
                 return Err(LoadError::JetStream {
                     address: self.address.clone(),
                     asked: String::from_utf8_lossy(command[0]).into_owned(),
@@ -80,5 +80,5 @@ impl Redis {
     }
 }
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const TICK: Duration = Duration::from_millis(50);

@@ -5,7 +5,7 @@
 //! revision is higher than that of the last acknowledged put.
 
 use super::reading::Stored;
-use super::{Answered, Findings};
+use super::{AckSummary, Findings};
 use crate::load::publisher::Sent;
 use crate::record::Verdict;
 use crate::scenario::{JetStream, Scenario};
@@ -18,7 +18,7 @@ pub(super) struct Values<'a> {
     stream: u32,
     fixed_length: usize,
     /// By the publisher's id.
-    answered: Vec<Option<&'a Answered>>,
+    answered: Vec<Option<&'a AckSummary>>,
     is_found: Vec<bool>,
     verdict: Verdict,
 }
@@ -132,9 +132,9 @@ mod tests {
             publisher,
             of_class: Vec::new(),
             verdict: Verdict::default(),
-            answered: Answered {
+            answered: AckSummary {
                 last: last.map(|it| it.map(put)).to_vec(),
-                ..Answered::default()
+                ..AckSummary::default()
             },
         };
         let mut sent = [of(0, [Some(5), None]), of(1, [None, Some(7)])];

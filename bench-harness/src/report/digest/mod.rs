@@ -182,7 +182,7 @@ impl<'a> Part<'a> {
         let case = Case { scenario, series };
         for one in &case.series {
             for run in &one.runs {
-                let is_same = |known: &&ServerIdentity| is_same_but_for_place(known, &run.server);
+                let is_same = |known: &&ServerIdentity| is_same_ignoring_ports(known, &run.server);
                 if !self.servers.iter().any(is_same) {
                     self.servers.push(&run.server);
                 }
@@ -475,7 +475,7 @@ fn name_by_file(parts: &mut [Part<'_>], inputs: &[Input]) {
 }
 
 /// Compares two servers, ignoring ports and directories, which differ for each run.
-fn is_same_but_for_place(one: &ServerIdentity, other: &ServerIdentity) -> bool {
+fn is_same_ignoring_ports(one: &ServerIdentity, other: &ServerIdentity) -> bool {
     if one.command.is_empty() || other.command.is_empty() {
         return one == other;
     }

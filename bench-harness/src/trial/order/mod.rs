@@ -13,7 +13,7 @@ mod ledger;
 mod workers;
 
 use super::devices::timed;
-use super::{Figure, Stage, Trial, Values};
+use super::{Metric, Stage, Trial, Values};
 use crate::load::jetstream::{Answer, Api};
 use crate::report::quantity::{count, counted, time};
 use crate::rng::Rng;
@@ -24,12 +24,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use workers::Workers;
 
-const PLAIN_CPU: Figure = Figure::new("plain_cpu_ns", "CPU for each message, without order");
-const ORDERED_CPU: Figure = Figure::new("ordered_cpu_ns", "with order by key");
-const CPU_RATIO: Figure = Figure::new("cpu_ratio", "as a multiple of that without");
-const OTHERS_RATE: Figure = Figure::new("others_per_s", "beside a hot key, the other keys' rate");
-const OTHERS_P99: Figure = Figure::new("others_p99_ns", "their p99, from publish until handled");
-const HOT_RATE: Figure = Figure::new("hot_per_s", "the hot key's rate");
+const PLAIN_CPU: Metric = Metric::new("plain_cpu_ns", "CPU for each message, without order");
+const ORDERED_CPU: Metric = Metric::new("ordered_cpu_ns", "with order by key");
+const CPU_RATIO: Metric = Metric::new("cpu_ratio", "as a multiple of that without");
+const OTHERS_RATE: Metric = Metric::new("others_per_s", "beside a hot key, the other keys' rate");
+const OTHERS_P99: Metric = Metric::new("others_p99_ns", "their p99, from publish until handled");
+const HOT_RATE: Metric = Metric::new("hot_per_s", "the hot key's rate");
 
 const STREAM: &str = "ORDERS";
 /// Subjects are `orders.<partition>.<key>.placed`.
@@ -69,7 +69,7 @@ impl Trial for KeyOrder {
         )
     }
 
-    fn figures(&self) -> &'static [Figure] {
+    fn figures(&self) -> &'static [Metric] {
         &[
             PLAIN_CPU,
             ORDERED_CPU,
@@ -88,11 +88,12 @@ impl Trial for KeyOrder {
         let mut api = Api::open(&stage.cluster.target)?;
         create_stream(&mut api)?;
         let info = create_consumer(&mut api, "shared", &shared(true))?;
-        let has_order = info["config"]["metadata"]["_nats.trunkline.order_by"].is_string();
+        let has_rollup_or_schedule =
+            info["config"]["metadata"]["_nats.trunkline.order_by"].is_string();
         delete(&mut api, &format!("CONSUMER.DELETE.{STREAM}.shared"))?;
         // Run this first, because deleting many messages would disturb it.
-        let mut values = self.beside_a_hot_key(stage, &mut api, has_order)?;
-        if has_order {
+        let mut values = self.beside_a_hot_key(stage, &mut api, has_rollup_or_schedule)?;
+        if has_rollup_or_schedule {
             delete(&mut api, &format!("STREAM.DELETE.{STREAM}"))?;
             create_stream(&mut api)?;
             values.extend(self.costs(stage, &mut api)?);
@@ -137,14 +138,14 @@ impl KeyOrder {
         &self,
         stage: &Stage<'_>,
         api: &mut Api,
-        has_order: bool,
+        has_rollup_or_schedule: bool,
     ) -> Outcome<Values> {
         let mut consumers = Vec::new();
         for worker in 0..self.workers {
             let partition = json!({
                 "filter_subject": format!("orders.{worker}.>"), "max_ack_pending": 1,
             });
-            let (name, config) = if has_order {
+            let (name, config) = if has_rollup_or_schedule {
                 ("shared".to_owned(), shared(true))
             } else {
                 (format!("partition-{worker}"), partition)
@@ -255,7 +256,7 @@ fn publish(
         if let Some(reason) = refusal {
             return Err(format!("it refuses a message: {reason}").into());
         }
-        go_on(stage, ledger, heard, "acknowledged no message")?;
+        check_progress(stage, ledger, heard, "acknowledged no message")?;
     }
     Ok(())
 }
@@ -270,7 +271,7 @@ fn await_all(stage: &Stage<'_>, ledger: &Ledger) -> Outcome<()> {
             handled = ledger.handled();
             heard = Instant::now();
         }
-        go_on(stage, ledger, heard, "delivered no message")?;
+        check_progress(stage, ledger, heard, "delivered no message")?;
     }
     Ok(())
 }
@@ -292,7 +293,7 @@ fn await_acks(api: &mut Api, consumer: &str) -> Outcome<()> {
 }
 
 /// Fails if a worker found an error, the server has been silent too long, or the user interrupted.
-fn go_on(stage: &Stage<'_>, ledger: &Ledger, heard: Instant, lack: &str) -> Outcome<()> {
+fn check_progress(stage: &Stage<'_>, ledger: &Ledger, heard: Instant, lack: &str) -> Outcome<()> {
     ledger.verdict()?;
     if heard.elapsed() > SILENCE_MAX {
         return Err(format!("it has {lack} for {SILENCE_MAX:?}").into());

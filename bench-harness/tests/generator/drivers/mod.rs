@@ -12,7 +12,7 @@ use bench_harness::load::{
 };
 use bench_harness::record::Verdict;
 use bench_harness::scenario::{Length, Rate, Scenario, Subjects};
-use bench_harness::server::{Server, ServerTable, Started};
+use bench_harness::server::{RunningServer, Server, ServerTable};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::AtomicBool;
@@ -23,8 +23,8 @@ pub(crate) fn server(name: &str) -> Server {
     ServerTable::built_in().named(name).unwrap().clone()
 }
 
-pub(crate) fn started(server: &Server) -> Started {
-    Started::start(server, &[]).unwrap_or_else(|error| panic!("{error}"))
+pub(crate) fn started(server: &Server) -> RunningServer {
+    RunningServer::start(server, &[]).unwrap_or_else(|error| panic!("{error}"))
 }
 
 pub(crate) fn target(protocol: Protocol, address: SocketAddr) -> Target {
@@ -46,9 +46,9 @@ pub(crate) fn signed(target: Target, user: Option<&str>, password: Option<&str>)
 struct Blind;
 
 impl Observer for Blind {
-    fn measuring_begins(&mut self) {}
+    fn on_measurement_start(&mut self) {}
     fn progress(&mut self, _progress: Progress<'_>) {}
-    fn measuring_ends(&mut self) {}
+    fn on_measurement_end(&mut self) {}
 }
 
 pub(crate) fn run(scenario: &Scenario, target: &Target) -> Result<Measurement, LoadError> {

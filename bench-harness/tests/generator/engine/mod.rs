@@ -22,7 +22,7 @@ pub(crate) struct Notes {
 }
 
 impl Observer for Notes {
-    fn measuring_begins(&mut self) {
+    fn on_measurement_start(&mut self) {
         self.began += 1;
     }
 
@@ -30,7 +30,7 @@ impl Observer for Notes {
         self.phases.push(progress.phase);
     }
 
-    fn measuring_ends(&mut self) {
+    fn on_measurement_end(&mut self) {
         self.ended += 1;
     }
 }

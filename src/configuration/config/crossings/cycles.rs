@@ -8,14 +8,14 @@
 //! - The search is bounded. It skips accounts that cannot be part of a cycle regardless of
 //!   subjects.
 
-use super::patterns::{Effort, Exhausted, Patterns};
+use super::patterns::{Effort, Exhausted, PatternTrie};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::intersection;
 
 /// The part of an import that matters for cycles.
 #[derive(Clone, Debug)]
-pub(super) struct Link {
+pub(super) struct ImportEdge {
     pub(super) importer: AccountId,
     pub(super) exporter: AccountId,
     /// The pattern in the importing account.
@@ -37,7 +37,7 @@ pub(super) struct Cycles {
     /// Accounts that may be part of a cycle. `None` means all.
     suspects: Option<BTreeSet<AccountId>>,
     /// Keyed by importer, then by local subject.
-    links: BTreeMap<AccountId, Patterns<Link>>,
+    links: BTreeMap<AccountId, PatternTrie<ImportEdge>>,
     effort: Effort,
 }
 
@@ -54,7 +54,7 @@ impl Default for Cycles {
 
 impl Cycles {
     /// `all` are the imports that will be added.
-    pub(super) fn new(all: &[Link]) -> Cycles {
+    pub(super) fn new(all: &[ImportEdge]) -> Cycles {
         Cycles {
             suspects: Some(suspects(all)),
             ..Cycles::default()
@@ -71,7 +71,7 @@ impl Cycles {
     ///
     /// # Errors
     /// If the import closes a cycle, in which case it is not added.
-    pub(super) fn add(&mut self, link: Link) -> Result<(), Cycle> {
+    pub(super) fn add(&mut self, link: ImportEdge) -> Result<(), Cycle> {
         // Every account in a cycle is a suspect, so other imports need no search.
         let is_suspect = |account| {
             self.suspects
@@ -95,7 +95,7 @@ impl Cycles {
 
 /// A depth-first search that starts at the exporter of a new import.
 struct Search<'a> {
-    links: &'a BTreeMap<AccountId, Patterns<Link>>,
+    links: &'a BTreeMap<AccountId, PatternTrie<ImportEdge>>,
     effort: &'a mut Effort,
     /// The path of accounts from the importer to the current account.
     way: Vec<AccountId>,
@@ -146,18 +146,18 @@ impl From<Exhausted> for Cycle {
 
 /// The accounts that may be part of a cycle: those left after repeatedly removing accounts that
 /// have no importers or no imports.
-fn suspects(links: &[Link]) -> BTreeSet<AccountId> {
+fn suspects(links: &[ImportEdge]) -> BTreeSet<AccountId> {
     let ways = [
-        left_over(links, |link| (link.importer, link.exporter)),
-        left_over(links, |link| (link.exporter, link.importer)),
+        prune_sinks(links, |link| (link.importer, link.exporter)),
+        prune_sinks(links, |link| (link.exporter, link.importer)),
     ];
     ways[0].intersection(&ways[1]).copied().collect()
 }
 
 /// The accounts left after repeatedly removing those with no outgoing edge.
-fn left_over(
-    links: &[Link],
-    arrow: impl Fn(&Link) -> (AccountId, AccountId),
+fn prune_sinks(
+    links: &[ImportEdge],
+    arrow: impl Fn(&ImportEdge) -> (AccountId, AccountId),
 ) -> BTreeSet<AccountId> {
     let mut arrows: BTreeMap<AccountId, usize> = BTreeMap::new();
     let mut backwards: BTreeMap<AccountId, Vec<AccountId>> = BTreeMap::new();

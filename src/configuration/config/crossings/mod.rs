@@ -15,19 +15,19 @@ mod patterns;
 use super::shown;
 use super::subjects;
 use crate::model::{Account, Export, ExportKind, Import, ImportKind, ResponseKind};
-use cycles::{Cycle, Cycles, Link};
-use patterns::{Effort, Exhausted, Patterns};
+use cycles::{Cycle, Cycles, ImportEdge};
+use patterns::{Effort, Exhausted, PatternTrie};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{Transform, numbered, tokens, unnumbered};
 
 /// The exports of one account and kind, keyed by subject. Values are indices into the account's
 /// export list.
-type Exported = Patterns<usize>;
+type Exported = PatternTrie<usize>;
 
 /// The exports of all accounts, by kind.
 #[derive(Debug)]
-pub struct Crossings {
+pub struct ExportIndex {
     streams: BTreeMap<AccountId, Exported>,
     services: BTreeMap<AccountId, Exported>,
     /// Bounds the work of matching imports to exports.
@@ -63,12 +63,12 @@ impl Wanted<'_> {
 #[derive(Debug)]
 pub struct Resolved {
     import: Import,
-    link: Link,
+    link: ImportEdge,
 }
 
-impl Crossings {
-    pub fn new(has_system_account: bool) -> Crossings {
-        Crossings {
+impl ExportIndex {
+    pub fn new(has_system_account: bool) -> ExportIndex {
+        ExportIndex {
             streams: BTreeMap::new(),
             services: BTreeMap::new(),
             effort: Effort::new(EFFORT),
@@ -83,8 +83,8 @@ impl Crossings {
     }
 
     /// Resets the effort budget, so that one account is not charged for the previous one.
-    pub fn renew_effort(&mut self) {
-        self.effort = Effort::new(EFFORT_OF_ACCOUNT);
+    pub fn reset_effort(&mut self) {
+        self.effort = Effort::new(EFFORT_PER_ACCOUNT);
     }
 
     /// Adds an export to its account.
@@ -187,7 +187,7 @@ impl Crossings {
                 },
                 allow_trace: wanted.allow_trace,
             },
-            link: Link {
+            link: ImportEdge {
                 importer: wanted.importer,
                 exporter: wanted.exporter,
                 local,
@@ -200,7 +200,7 @@ impl Crossings {
 /// Adds imports to their accounts. Returns the rejected ones (duplicates and cycles), each with the
 /// reason.
 pub fn add_imports<T>(accounts: &mut [Account], resolved: Vec<(T, Resolved)>) -> Vec<(T, String)> {
-    let links = |of_streams: bool| -> Vec<Link> {
+    let links = |of_streams: bool| -> Vec<ImportEdge> {
         let all = resolved.iter().map(|(_, one)| one);
         let of_kind = all.filter(|one| is_stream(&one.import) == of_streams);
         of_kind.map(|one| one.link.clone()).collect()
@@ -231,7 +231,7 @@ impl Imports {
     ) -> Vec<(T, String)> {
         accounts[importer.index()].imports.clear();
         for cycles in [&mut self.streams, &mut self.services] {
-            cycles.forget(importer, Effort::new(EFFORT_OF_ACCOUNT));
+            cycles.forget(importer, Effort::new(EFFORT_PER_ACCOUNT));
         }
         self.add(accounts, resolved)
     }
@@ -444,4 +444,4 @@ const TOO_MANY: &str = "there are too many exports with wildcards to compare";
 /// far below it.
 const EFFORT: usize = 5_000_000;
 /// The effort budget for a single account JWT, which can be updated while the server runs.
-const EFFORT_OF_ACCOUNT: usize = 500_000;
+const EFFORT_PER_ACCOUNT: usize = 500_000;

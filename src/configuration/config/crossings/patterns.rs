@@ -15,7 +15,7 @@ use trunkline_base::subject::tokens;
 
 /// A multimap from subject patterns to values.
 #[derive(Debug)]
-pub(super) struct Patterns<T> {
+pub(super) struct PatternTrie<T> {
     /// Node 0 is the root.
     nodes: Vec<Node<T>>,
 }
@@ -47,9 +47,9 @@ impl Effort {
     }
 }
 
-impl<T> Default for Patterns<T> {
-    fn default() -> Patterns<T> {
-        Patterns {
+impl<T> Default for PatternTrie<T> {
+    fn default() -> PatternTrie<T> {
+        PatternTrie {
             nodes: vec![Node::default()],
         }
     }
@@ -64,7 +64,7 @@ impl<T> Default for Node<T> {
     }
 }
 
-impl<T> Patterns<T> {
+impl<T> PatternTrie<T> {
     /// The values of exactly this pattern.
     pub(super) fn get(&self, pattern: &str) -> &[T] {
         let mut place = 0;
@@ -194,7 +194,7 @@ mod tests {
         fn answers_are_those_of_comparing_all(
             all in prop::collection::vec(pattern(), 0..8), asked in pattern()
         ) {
-            let mut patterns = Patterns::default();
+            let mut patterns = PatternTrie::default();
             for (place, pattern) in all.iter().enumerate() {
                 patterns.insert(pattern, place);
             }
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn effort_is_bounded_and_depth_is_not() {
         let long = vec!["a"; 30_000].join(".");
-        let mut patterns = Patterns::default();
+        let mut patterns = PatternTrie::default();
         patterns.insert(&long, ());
         let mut effort = Effort::new(70_000);
         assert_eq!(patterns.covering(&long, &mut effort), Ok(&[()][..]));

@@ -5,7 +5,7 @@
 
 use super::values::wrong_type;
 use super::{
-    Field, Placed, Reader, exports, imports, jetstream, mappings, permissions, subjects, users,
+    Field, Positioned, Reader, exports, imports, jetstream, mappings, permissions, subjects, users,
 };
 use crate::claims::is_public_key;
 use crate::config::language::{List, Map, Position, Value};
@@ -20,7 +20,7 @@ pub(super) struct Defined {
     pub(super) id: AccountId,
     /// The account's default permissions are not applied yet, because they may come later in the
     /// file.
-    pub(super) users: Vec<Placed<User>>,
+    pub(super) users: Vec<Positioned<User>>,
     pub(super) exports: Vec<exports::Written>,
     pub(super) imports: Vec<imports::Written>,
 }
@@ -32,7 +32,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         _ => {
             for (name, entry) in field.map().in_order() {
                 // A key that is referenced elsewhere defines a variable, not an account.
-                if entry.is_referred_to() {
+                if entry.is_referenced() {
                     continue;
                 }
                 match &entry.value {
@@ -48,7 +48,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 
 /// Reads `system_account`.
 pub(super) fn system_account<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    reader.gathered.system_account = Some(Placed {
+    reader.gathered.system_account = Some(Positioned {
         position: field.position(),
         value: field.text().to_owned(),
     });
@@ -107,7 +107,7 @@ fn parts<'a>(reader: &mut Reader<'a>, map: &'a Map, account: &mut Account, defin
                 let without = account.jetstream.is_none().then(|| account.name.clone());
                 reader.draft.streaming.without_jetstream.extend(without);
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
 }
@@ -126,14 +126,14 @@ fn limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> AccountLimits {
     for part in reader.parts("limits", map) {
         let limit = match part.value() {
             Value::Integer(number) => limit(reader, &part, *number),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         };
         match part.name() {
             "max_connections" => limits.connections_max = limit,
             "max_subscriptions" => limits.subscriptions_max = limit,
             "max_payload" => limits.payload_max = limit,
             "max_leafnodes" => limits.leafnodes_max = limit,
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     limits
@@ -170,7 +170,7 @@ fn message_trace<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Messa
                 match part.name() {
                     "dest" => destination = Some(trace_destination(reader, &part)),
                     "sampling" => sampling = percent(reader, &part),
-                    _ => part.misshapen(),
+                    _ => part.unreachable_type(),
                 }
             }
         }
@@ -201,7 +201,7 @@ pub(super) fn percent<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<
     let number = match field.value() {
         Value::Integer(number) => Some(*number),
         Value::Text(text) => text.strip_suffix('%').unwrap_or(text).parse().ok(),
-        _ => field.misshapen(),
+        _ => field.unreachable_type(),
     };
     let percent = number
         .and_then(|number| u8::try_from(number).ok())

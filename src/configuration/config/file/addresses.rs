@@ -26,7 +26,7 @@ pub(super) fn listen<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> (String,
 pub(super) fn port<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u16> {
     match field.value() {
         Value::Integer(number) => checked_port(reader, field, *number),
-        _ => field.misshapen(),
+        _ => field.unreachable_type(),
     }
 }
 

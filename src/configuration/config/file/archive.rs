@@ -114,7 +114,7 @@ fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
             let history = span(text, 24 * HOUR, 36_500 * 24 * HOUR);
             archive.history = history.ok_or("must be from 1d to 36500d, in days or hours")?;
         }
-        _ => part.misshapen(),
+        _ => part.unreachable_type(),
     }
     Ok(())
 }

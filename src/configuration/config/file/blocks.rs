@@ -41,7 +41,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "tls" => tls::of_clients,
         "trusted_keys" => operators::trusted_keys,
         "websocket" => websocket::read,
-        _ => field.misshapen(),
+        _ => field.unreachable_type(),
     };
     read(reader, field);
 }

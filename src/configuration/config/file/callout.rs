@@ -3,7 +3,7 @@
 //! *Control path.* Pure. Error messages match nats-server's.
 
 use super::gathered::GLOBAL;
-use super::{Field, Placed, Reader};
+use super::{Field, Positioned, Reader};
 use crate::claims::is_public_key;
 use crate::config::shown;
 use crate::model::Callout;
@@ -13,8 +13,8 @@ use trunkline_base::ids::AccountId;
 /// Unresolved account names. The accounts may be defined later in the file.
 #[derive(Debug, Default)]
 pub(super) struct Written {
-    account: Option<Placed<String>>,
-    allowed_accounts: Vec<Placed<String>>,
+    account: Option<Positioned<String>>,
+    allowed_accounts: Vec<Positioned<String>>,
 }
 
 /// Reads `authorization { auth_callout }`.
@@ -47,7 +47,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             }
             "account" => reader.gathered.callout.account = names(reader, &part).pop(),
             "allowed_accounts" => reader.gathered.callout.allowed_accounts = names(reader, &part),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     for (is_missing, what) in [
@@ -62,8 +62,8 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.draft.options.auth_callout = Some(callout);
 }
 
-fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<String>> {
-    let owned = |Placed { position, value }: Placed<&str>| Placed {
+fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Positioned<String>> {
+    let owned = |Positioned { position, value }: Positioned<&str>| Positioned {
         position,
         value: value.to_owned(),
     };
@@ -72,9 +72,9 @@ fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<String>> 
 
 impl Reader<'_> {
     /// Resolves the account names in the callout settings.
-    pub(super) fn settle_callout(&mut self) {
+    pub(super) fn resolve_callout(&mut self) {
         let written = std::mem::take(&mut self.gathered.callout);
-        let mut find = |what: &str, name: Placed<String>| {
+        let mut find = |what: &str, name: Positioned<String>| {
             let found = match name.value.as_str() {
                 "" | GLOBAL => Some(AccountId::GLOBAL),
                 name => self.gathered.find(name),

@@ -3,7 +3,7 @@
 //! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port, text};
-use super::{Field, Placed, Reader, permissions, tls};
+use super::{Field, Positioned, Reader, permissions, tls};
 use crate::config::cluster::{
     Cluster, Compression, Login, PING_INTERVAL_MAX, POOL_SIZE_MAX, RouteUrl,
 };
@@ -36,7 +36,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "connect_backoff" => cluster.connect_backoff = part.switch(),
             "authorization" => authorization(reader, &part, &mut cluster),
             "permissions" => cluster.permissions = Some(import_and_export(reader, &part)),
-            "tls" => cluster.tls = Some(mutual(tls::between_servers(reader, &part))),
+            "tls" => cluster.tls = Some(mutual(tls::read_server_tls(reader, &part))),
             "pool_size" => cluster.pool_size = pool_size(reader, &part, cluster.pool_size),
             "accounts" => cluster.accounts = accounts(reader, &part),
             "compression" => cluster.compression = compression(reader, &part, Compression::Fast),
@@ -49,7 +49,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "max_pending" => cluster.max_pending = number(reader, &part, LIMIT_BYTES),
             "accept_clients_after" => cluster.awaits_sync = awaits_sync(reader, &part),
             "max_interest" => cluster.max_interest = number(reader, &part, LIMIT_BYTES),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     reader.draft.cluster = cluster;
@@ -63,7 +63,7 @@ pub(super) fn number<'a, T: TryFrom<i64> + Default>(
     range: RangeInclusive<i64>,
 ) -> T {
     let Value::Integer(number) = field.value() else {
-        field.misshapen()
+        field.unreachable_type()
     };
     if !range.contains(number) {
         let (min, max) = range.into_inner();
@@ -75,7 +75,7 @@ pub(super) fn number<'a, T: TryFrom<i64> + Default>(
 
 /// Reads a duration. Zero selects the default and yields `None`.
 pub(super) fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
-    Some(reader.part_span(field)).filter(|span| !span.is_zero())
+    Some(reader.read_duration_field(field)).filter(|span| !span.is_zero())
 }
 
 fn ping_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
@@ -130,7 +130,7 @@ fn pool_size<'a>(reader: &mut Reader<'a>, field: &Field<'a>, default: u16) -> u1
 
 fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
     let mut accounts: Vec<String> = Vec::new();
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         if accounts.iter().any(|account| account == value) {
             let name = shown(value);
             let reason = format!("found duplicate account name {name} in pinned accounts list");
@@ -143,7 +143,7 @@ fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
 
 fn routes<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<RouteUrl> {
     let mut routes = Vec::new();
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         match RouteUrl::parse(value) {
             Ok(url) if routes.contains(&url) => {
                 reader.warn(position, "Duplicate route entry detected");
@@ -165,7 +165,7 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, cluster: &mut C
             let permissions = import_and_export(reader, part);
             cluster.permissions.get_or_insert(permissions);
         }
-        _ => part.misshapen(),
+        _ => part.unreachable_type(),
     };
     cluster.login = login(reader, field, ("cluster_authorization", "Cluster"), other);
 }
@@ -258,7 +258,7 @@ fn compression_block<'a>(
         match part.name() {
             "mode" => mode = compression(reader, &part, on),
             "rtt_thresholds" => near = thresholds(reader, &part).first().copied(),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     match (mode, near) {

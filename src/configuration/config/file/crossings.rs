@@ -4,19 +4,19 @@
 //! *Control path.* Pure.
 
 use super::{Reader, exports, imports};
-use crate::config::crossings::{Crossings, Resolved, Wanted, add_imports, what};
+use crate::config::crossings::{ExportIndex, Resolved, Wanted, add_imports, what};
 use crate::config::shown;
 use crate::model::{Export, ExportKind};
 use trunkline_base::ids::AccountId;
 
 impl Reader<'_> {
     /// Checks the exports and imports of the file, and stores them.
-    pub(super) fn settle_crossings(&mut self) {
+    pub(super) fn resolve_exports_and_imports(&mut self) {
         let mut defined = std::mem::take(&mut self.gathered.defined);
-        let mut crossings = Crossings::new(!self.draft.options.no_system_account);
+        let mut crossings = ExportIndex::new(!self.draft.options.no_system_account);
         for account in &mut defined {
             for written in std::mem::take(&mut account.exports) {
-                self.settle_export(account.id, &written, &mut crossings);
+                self.resolve_export(account.id, &written, &mut crossings);
             }
         }
         let mut resolved = Vec::new();
@@ -28,15 +28,15 @@ impl Reader<'_> {
         }
         self.gathered.defined = defined;
         for (written, reason) in add_imports(&mut self.gathered.accounts, resolved) {
-            self.import_fault(&written, &reason);
+            self.import_error(&written, &reason);
         }
     }
 
-    fn settle_export(
+    fn resolve_export(
         &mut self,
         account: AccountId,
         written: &exports::Written,
-        crossings: &mut Crossings,
+        crossings: &mut ExportIndex,
     ) {
         let Some(accounts) = self.allowed_accounts(written) else {
             return;
@@ -79,7 +79,7 @@ impl Reader<'_> {
         &mut self,
         importer: AccountId,
         written: &imports::Written,
-        crossings: &mut Crossings,
+        crossings: &mut ExportIndex,
     ) -> Option<Resolved> {
         let Some(exporter) = self.gathered.find(&written.from) else {
             let name = shown(&written.from);
@@ -99,13 +99,13 @@ impl Reader<'_> {
         match crossings.resolve(&self.gathered.accounts, &wanted) {
             Ok(resolved) => Some(resolved),
             Err(reason) => {
-                self.import_fault(written, &reason);
+                self.import_error(written, &reason);
                 None
             }
         }
     }
 
-    fn import_fault(&mut self, written: &imports::Written, reason: &str) {
+    fn import_error(&mut self, written: &imports::Written, reason: &str) {
         let what = what(&written.kind);
         let subject = shown(&written.subject);
         let reason = format!("Error adding {what} import {subject}: {reason}");

@@ -25,18 +25,18 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 
 impl Reader<'_> {
     /// Validates the accounts and domains. Must run after the system account is resolved.
-    pub(super) fn settle_default_domains(&mut self) {
-        let Some(position) = self.place_of("default_js_domain") else {
+    pub(super) fn validate_default_domains(&mut self) {
+        let Some(position) = self.position_of_option("default_js_domain") else {
             return;
         };
         for (name, domain) in self.draft.options.default_js_domains.clone() {
-            if let Some(reason) = self.fault_of_default_domain(&name, &domain) {
+            if let Some(reason) = self.default_domain_error(&name, &domain) {
                 self.fault(position, reason);
             }
         }
     }
 
-    fn fault_of_default_domain(&self, name: &str, domain: &str) -> Option<String> {
+    fn default_domain_error(&self, name: &str, domain: &str) -> Option<String> {
         let accounts = &self.gathered.accounts;
         let quoted = shown(name);
         let system = accounts.get(self.draft.options.system_account.index());

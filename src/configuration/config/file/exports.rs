@@ -4,7 +4,7 @@
 //! for `crossings` to resolve.
 
 use super::accounts::percent;
-use super::{Field, Placed, Reader, subjects};
+use super::{Field, Positioned, Reader, subjects};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Position, Value};
 use crate::config::shown;
@@ -17,7 +17,7 @@ pub(super) struct Written {
     pub(super) position: Position,
     pub(super) subject: String,
     /// The accounts that may import it. `None` means all accounts.
-    pub(super) accounts: Option<Vec<Placed<String>>>,
+    pub(super) accounts: Option<Vec<Positioned<String>>>,
     pub(super) account_token_position: usize,
     pub(super) kind: ExportKind,
     pub(super) allow_trace: bool,
@@ -27,7 +27,7 @@ pub(super) struct Written {
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Written> {
     let maps = reader.maps(field.list(), "an export");
     maps.into_iter()
-        .filter_map(|Placed { position, value }| export(reader, position, value))
+        .filter_map(|Positioned { position, value }| export(reader, position, value))
         .collect()
 }
 
@@ -36,7 +36,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Writte
 struct Parts<'a> {
     stream: Option<&'a str>,
     service: Option<&'a str>,
-    accounts: Option<Vec<Placed<String>>>,
+    accounts: Option<Vec<Positioned<String>>>,
     account_token_position: usize,
     responses: Option<ResponseKind>,
     threshold: Option<Duration>,
@@ -60,7 +60,7 @@ fn export<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
             "response_threshold" => parts.threshold = threshold(reader, &part),
             "latency" => parts.latency = latency(reader, &part),
             "allow_trace" => parts.allow_trace = part.switch(),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
         match part.name() {
             "response_type" | "response_threshold" => {
@@ -120,7 +120,7 @@ fn kind<'a>(parts: &Parts<'a>) -> Result<(&'a str, ExportKind), (Option<Position
     }
 }
 
-fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<String>> {
+fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Positioned<String>> {
     let texts = reader.texts(field);
     if texts.is_empty() {
         let reason = format!(
@@ -129,7 +129,7 @@ fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<String
         );
         reader.fault(field.position(), reason);
     }
-    let owned = |Placed { position, value }: Placed<&str>| Placed {
+    let owned = |Positioned { position, value }: Positioned<&str>| Positioned {
         position,
         value: value.to_owned(),
     };
@@ -138,7 +138,7 @@ fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<String
 
 fn token_position<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> usize {
     let Value::Integer(number) = field.value() else {
-        field.misshapen()
+        field.unreachable_type()
     };
     usize::try_from(*number).unwrap_or_else(|_| {
         let reason = format!("invalid value {number} for {}: it is below zero", field.key);
@@ -190,7 +190,7 @@ fn latency<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<ServiceLate
                 match part.name() {
                     "sampling" => latency.sampling = sampling(reader, &part).unwrap_or(all),
                     "subject" => latency.subject = part.text().to_owned(),
-                    _ => part.misshapen(),
+                    _ => part.unreachable_type(),
                 }
             }
             if latency.subject.is_empty() {

@@ -22,6 +22,6 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
     if !has_effect {
         let why = "none of these flags changes what clients see";
-        reader.note_no_effect(field.position(), field.key, why);
+        reader.warn_no_effect(field.position(), field.key, why);
     }
 }

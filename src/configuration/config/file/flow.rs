@@ -18,7 +18,7 @@ pub(super) fn rate_limits<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "connection" => limits.connection = Some(rate(reader, part.map(), part.position())),
             "users" => limits.shared.users = rates(reader, &part),
             "accounts" => limits.shared.accounts = rates(reader, &part),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     reader.draft.options.rate_limits = limits;
@@ -47,7 +47,7 @@ fn rate<'a>(reader: &mut Reader<'a>, map: &'a Map, position: Position) -> Rate {
         match part.name() {
             "msgs" => rate.messages = value,
             "bytes" => rate.bytes = value,
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     rate
@@ -59,7 +59,7 @@ pub(super) fn slow_consumers<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         match part.name() {
             "users" => all.users = policies(reader, &part),
             "accounts" => all.accounts = policies(reader, &part),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     reader.draft.options.slow_consumers = all;

@@ -4,15 +4,15 @@
 
 use super::addresses::{advertise, listen, port};
 use super::cluster::{connect_retries, login, mutual, span, write_timeout};
-use super::unused::why_without_effect;
-use super::{Field, Placed, Reader, tls};
+use super::unused::no_effect_reason;
+use super::{Field, Positioned, Reader, tls};
 use crate::config::cluster::RouteUrl;
 use crate::config::gateway::{GATEWAY_PORT, Gateway, RemoteGateway};
 use crate::config::shown;
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    if let Some(why) = why_without_effect("gateway", field.value()) {
-        return reader.note_no_effect(field.position(), field.key, why);
+    if let Some(why) = no_effect_reason("gateway", field.value()) {
+        return reader.warn_no_effect(field.position(), field.key, why);
     }
     let mut gateway = Gateway::default();
     let mut own_port = None;
@@ -24,19 +24,19 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "port" => own_port = port(reader, &part),
             "advertise" => gateway.advertise = advertise(reader, &part),
             "authorization" => authorization(reader, &part, &mut gateway),
-            "tls" => gateway.tls = Some(mutual(tls::between_servers(reader, &part))),
+            "tls" => gateway.tls = Some(mutual(tls::read_server_tls(reader, &part))),
             "gateways" => gateway.gateways = remotes(reader, &part),
             "reject_unknown_cluster" => gateway.rejects_unknown = part.switch(),
             "connect_retries" => gateway.connect_retries = connect_retries(reader, &part),
             "connect_backoff" => gateway.connect_backoff = part.switch(),
             "write_deadline" => gateway.write_deadline = span(reader, &part),
             "write_timeout" => write_timeout(reader, &part),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     let reason = match own_port {
         None if gateway.name.is_empty() => {
-            return reader.note_no_effect(
+            return reader.warn_no_effect(
                 field.position(),
                 field.key,
                 "it has no name and no port",
@@ -61,7 +61,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, gateway: &mut Gateway) {
     let other = |reader: &mut Reader<'a>, part: &Field<'a>| match part.name() {
         "timeout" => gateway.auth_timeout = span(reader, part),
-        _ => part.misshapen(),
+        _ => part.unreachable_type(),
     };
     gateway.login = login(reader, field, ("gateway_authorization", "Gateway"), other);
 }
@@ -70,14 +70,14 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, gateway: &mut G
 fn remotes<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<RemoteGateway> {
     let mut remotes: Vec<RemoteGateway> = Vec::new();
     let maps = reader.maps(field.list(), "a gateway");
-    for (index, Placed { position, value }) in maps.into_iter().enumerate() {
+    for (index, Positioned { position, value }) in maps.into_iter().enumerate() {
         let mut remote = RemoteGateway::default();
         for part in reader.parts("remote_gateway", value) {
             match part.name() {
                 "name" => part.text().clone_into(&mut remote.name),
                 "urls" => urls(reader, &part, &mut remote.urls),
-                "tls" => remote.tls = Some(tls::for_dials(reader, &part)),
-                _ => part.misshapen(),
+                "tls" => remote.tls = Some(tls::read_outbound_tls(reader, &part)),
+                _ => part.unreachable_type(),
             }
         }
         if remote.name.is_empty() {
@@ -93,7 +93,7 @@ fn remotes<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<RemoteGateway>
 }
 
 fn urls<'a>(reader: &mut Reader<'a>, field: &Field<'a>, urls: &mut Vec<RouteUrl>) {
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         match RouteUrl::parse_with(value, GATEWAY_PORT) {
             Ok(url) if urls.contains(&url) => {
                 reader.warn(position, "Duplicate gateway entry detected");

@@ -7,7 +7,7 @@
 //! - The order of blocks in a file does not matter.
 
 use super::accounts::Defined;
-use super::{Placed, Reader, callout, leafnodes, operators};
+use super::{Positioned, Reader, callout, leafnodes, operators};
 use crate::config::language::Position;
 use crate::config::shown;
 use crate::model::{Account, Credentials, Permissions, User};
@@ -17,11 +17,11 @@ use trunkline_base::ids::AccountId;
 #[derive(Debug)]
 pub(super) struct Gathered {
     /// `authorization { users }`.
-    pub(super) users: Option<Placed<Vec<Placed<User>>>>,
+    pub(super) users: Option<Positioned<Vec<Positioned<User>>>>,
     /// `authorization { default_permissions }`.
-    pub(super) default_permissions: Option<Placed<Permissions>>,
+    pub(super) default_permissions: Option<Positioned<Permissions>>,
     /// `system_account`.
-    pub(super) system_account: Option<Placed<String>>,
+    pub(super) system_account: Option<Positioned<String>>,
     /// Indexed by [`AccountId`]: first the existing accounts, then the new ones.
     pub(super) accounts: Vec<Account>,
     ids: BTreeMap<String, AccountId>,
@@ -122,24 +122,24 @@ impl Reader<'_> {
     pub(super) fn settle(&mut self) {
         // If a user was rejected, do not also report that there are no users.
         let is_sound = self.faults.is_empty();
-        self.settle_oidc();
-        let users = self.settle_users();
+        self.resolve_oidc();
+        let users = self.resolve_users();
         if is_sound {
             self.check_lists(&users);
         }
         self.check_single_user(&users);
         self.check_unique(&users);
-        self.settle_trust();
-        self.settle_system_account();
-        self.settle_callout();
-        self.settle_jetstream();
-        self.settle_leafnodes();
-        self.settle_default_domains();
-        self.settle_websocket(!users.is_empty());
-        self.settle_mqtt(!users.is_empty());
+        self.resolve_trust();
+        self.resolve_system_account();
+        self.resolve_callout();
+        self.validate_store_dir();
+        self.resolve_leafnodes();
+        self.validate_default_domains();
+        self.validate_websocket_auth(!users.is_empty());
+        self.validate_mqtt_auth(!users.is_empty());
         // As in nats-server, imports are matched with exports only if there are no other errors.
         if self.faults.is_empty() {
-            self.settle_crossings();
+            self.resolve_exports_and_imports();
         }
         self.draft.users = users.into_iter().map(|user| user.value).collect();
         self.draft.options.accounts = std::mem::take(&mut self.gathered.accounts);
@@ -147,7 +147,7 @@ impl Reader<'_> {
 
     /// Returns all users with their effective permissions: first the users of the `authorization`
     /// block, then those of the accounts.
-    fn settle_users(&mut self) -> Vec<Placed<User>> {
+    fn resolve_users(&mut self) -> Vec<Positioned<User>> {
         let mut all = Vec::new();
         let defaults = self.gathered.default_permissions.take();
         if let Some(users) = &mut self.gathered.users {
@@ -176,7 +176,7 @@ impl Reader<'_> {
                 defaults,
             ));
         }
-        for Placed { position, value } in &mut all {
+        for Positioned { position, value } in &mut all {
             let named = value.permissions.take().map(|it| it.of_user(value.name()));
             match named.transpose() {
                 Ok(permissions) => value.permissions = permissions,
@@ -187,7 +187,7 @@ impl Reader<'_> {
     }
 
     /// Reports an empty user list, and a `proxy_required` that applies to no user.
-    fn check_lists(&mut self, users: &[Placed<User>]) {
+    fn check_lists(&mut self, users: &[Positioned<User>]) {
         let is_single = !self.draft.user.is_empty() || !self.draft.token.is_empty();
         if let Some(list) = &self.gathered.users
             && users.is_empty()
@@ -203,17 +203,19 @@ impl Reader<'_> {
         }
         if self.draft.options.proxy_required
             && !is_single
-            && self.place_of("authorization.auth_callout").is_none()
-            && let Some(position) = self.place_of("authorization.proxy_required")
+            && self
+                .position_of_option("authorization.auth_callout")
+                .is_none()
+            && let Some(position) = self.position_of_option("authorization.proxy_required")
         {
             let why = "it is for the user or the token of this block, and there is none; \
                        a user in a list has its own";
-            self.note_no_effect(position, "proxy_required", why);
+            self.warn_no_effect(position, "proxy_required", why);
         }
     }
 
     /// A single user or a token is incompatible with a user list, even an empty one.
-    fn check_single_user(&mut self, users: &[Placed<User>]) {
+    fn check_single_user(&mut self, users: &[Positioned<User>]) {
         let has_user = !self.draft.user.is_empty();
         let has_token = !self.draft.token.is_empty();
         let what = match (has_user, has_token) {
@@ -229,9 +231,9 @@ impl Reader<'_> {
         }
     }
 
-    fn check_unique(&mut self, users: &[Placed<User>]) {
+    fn check_unique(&mut self, users: &[Positioned<User>]) {
         let mut names = BTreeSet::new();
-        for Placed { position, value } in users {
+        for Positioned { position, value } in users {
             let (what, name) = match &value.credentials {
                 Credentials::Password { name, .. } | Credentials::Process { name, .. } => {
                     ("user", name)
@@ -248,7 +250,7 @@ impl Reader<'_> {
     }
 
     /// Finds the system account: the configured one, or `$SYS`.
-    fn settle_system_account(&mut self) {
+    fn resolve_system_account(&mut self) {
         let named = match self.gathered.system_account.take() {
             // nats-server ignores an empty name.
             Some(named) if !named.value.is_empty() => {
@@ -280,7 +282,7 @@ impl Reader<'_> {
 
     /// Reports settings that have no effect because JetStream is disabled. Must run after the flags
     /// are applied.
-    pub(super) fn note_missing_jetstream(&mut self) {
+    pub(super) fn warn_missing_jetstream(&mut self) {
         if self.draft.jetstream_on || self.draft.streaming.is_on {
             return;
         }
@@ -289,16 +291,17 @@ impl Reader<'_> {
         let mut enabled = accounts.filter(|account| account.jetstream.is_some());
         // With `extension_hint: will_extend`, the accounts use the hub's JetStream.
         if !self.draft.jetstream.will_extend
-            && let (Some(first), Some(position)) = (enabled.next(), self.place_of("accounts"))
+            && let (Some(first), Some(position)) =
+                (enabled.next(), self.position_of_option("accounts"))
         {
             let what = match enabled.count() {
                 0 => format!("jetstream of account {}", first.name),
                 more => format!("jetstream of account {} and of {more} more", first.name),
             };
-            self.note_no_effect(position, &what, why);
+            self.warn_no_effect(position, &what, why);
         }
-        if let Some(position) = self.place_of("store_dir") {
-            self.note_no_effect(position, "store_dir", why);
+        if let Some(position) = self.position_of_option("store_dir") {
+            self.warn_no_effect(position, "store_dir", why);
         }
     }
 
@@ -310,16 +313,16 @@ impl Reader<'_> {
     }
 
     /// The position at which the named option was last set.
-    pub(super) fn place_of(&self, name: &str) -> Option<Position> {
+    pub(super) fn position_of_option(&self, name: &str) -> Option<Position> {
         let set = self.seen.iter().rev().find(|(row, _)| row.name() == name);
         set.map(|(_, position)| *position)
     }
 }
 
 fn with_defaults(
-    mut users: Vec<Placed<User>>,
+    mut users: Vec<Positioned<User>>,
     defaults: Option<&Permissions>,
-) -> Vec<Placed<User>> {
+) -> Vec<Positioned<User>> {
     for user in &mut users {
         if user.value.permissions.is_none() {
             user.value.permissions = defaults.cloned();

@@ -2,7 +2,7 @@
 //! Pure.
 
 use super::values::wrong_type;
-use super::{Field, Placed, Reader};
+use super::{Field, Positioned, Reader};
 use crate::config::language::{MapEntry, Value};
 use crate::model::{AssetGrant, AssetKind, Right};
 use std::collections::BTreeMap;
@@ -90,7 +90,7 @@ fn patterns<'a>(reader: &mut Reader<'a>, part: &Field<'a>) -> Option<Vec<String>
     if let Value::Boolean(is_given) = part.value() {
         return is_given.then(Vec::new);
     }
-    let owned = |Placed { value, .. }: Placed<&str>| value.to_owned();
+    let owned = |Positioned { value, .. }: Positioned<&str>| value.to_owned();
     let patterns: Vec<String> = reader.texts(part).into_iter().map(owned).collect();
     if patterns.is_empty() {
         let reason = format!(

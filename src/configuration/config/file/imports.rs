@@ -3,7 +3,7 @@
 //! *Control path.* Pure. Other accounts may be defined later in the file, so their names are left
 //! for `crossings` to resolve.
 
-use super::{Field, Placed, Reader};
+use super::{Field, Positioned, Reader};
 use crate::config::language::{Map, Position};
 use crate::model::ImportKind;
 
@@ -24,7 +24,7 @@ pub(super) struct Written {
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Written> {
     let maps = reader.maps(field.list(), "an import");
     maps.into_iter()
-        .filter_map(|Placed { position, value }| import(reader, position, value))
+        .filter_map(|Positioned { position, value }| import(reader, position, value))
         .collect()
 }
 
@@ -58,11 +58,11 @@ fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
             }
             "share" => share = part.switch(),
             "allow_trace" => trace = Some((part.position(), part.switch())),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     if let Some(prefix) = prefix.take_if(|_| stream.is_none() && service.is_some()) {
-        reader.note_no_effect(
+        reader.warn_no_effect(
             prefix.position,
             "prefix",
             "a service import has 'to' instead",
@@ -101,8 +101,8 @@ fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
     })
 }
 
-fn placed<'a>(field: &Field<'a>) -> Placed<&'a str> {
-    Placed {
+fn placed<'a>(field: &Field<'a>) -> Positioned<&'a str> {
+    Positioned {
         position: field.position(),
         value: field.text(),
     }
@@ -115,7 +115,7 @@ fn origin<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Origin<'a>> 
         match part.name() {
             "account" => account = part.text(),
             "subject" => subject = part.text(),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     if account.is_empty() || subject.is_empty() {

@@ -22,7 +22,7 @@ pub(super) fn of_server<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         }
         _ => switch(reader, field),
     };
-    reader.draft.turn_jetstream(is_on);
+    reader.draft.set_jetstream_enabled(is_on);
 }
 
 /// Reads an account's block. Returns `None` if JetStream is disabled for the account.
@@ -107,7 +107,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             | "max_buffered_msgs"
             | "request_queue_limit"
             | "info_queue_limit" => {}
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     (settings, is_on)
@@ -116,7 +116,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
 /// Reads a peer timeout. The minimum is 1 s, because servers send four heartbeats per second and
 /// some may be late.
 fn silence<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Duration {
-    let time = reader.part_span(field);
+    let time = reader.read_duration_field(field);
     if time < Duration::from_secs(1) {
         reader.fault(
             field.position(),
@@ -151,9 +151,9 @@ fn server_limits<'a>(reader: &mut Reader<'a>, map: &'a Map, settings: &mut Jetst
                 let max = Some(integer(&part)).filter(|max| *max != 0);
                 settings.default_max_consumers = max.unwrap_or(DEFAULT_MAX_CONSUMERS);
             }
-            "duplicate_window" => settings.duplicate_window = reader.part_span(&part),
+            "duplicate_window" => settings.duplicate_window = reader.read_duration_field(&part),
             "batch" => settings.batch = batch_limits(reader, part.map()),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
 }
@@ -166,8 +166,8 @@ fn batch_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> BatchLimits {
             "max_inflight_per_stream" => limits.max_inflight_per_stream = count(&part),
             "max_inflight_total" => limits.max_inflight_total = count(&part),
             "max_msgs" => limits.max_msgs = count(&part),
-            "timeout" => limits.timeout = reader.part_span(&part),
-            _ => part.misshapen(),
+            "timeout" => limits.timeout = reader.read_duration_field(&part),
+            _ => part.unreachable_type(),
         }
     }
     limits
@@ -187,7 +187,7 @@ fn limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> JetstreamLimits {
             "disk_max_stream_bytes" => limits.storage_max_stream_bytes = integer(&part),
             "durability" => limits.durability = durability(reader, &part),
             "consistent_reads" => limits.consistent_reads = Some(part.switch()),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     limits
@@ -196,7 +196,7 @@ fn limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> JetstreamLimits {
 fn integer(field: &Field<'_>) -> i64 {
     match field.value() {
         Value::Integer(number) => *number,
-        _ => field.misshapen(),
+        _ => field.unreachable_type(),
     }
 }
 
@@ -271,7 +271,7 @@ fn continues<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
 fn sync_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> SyncInterval {
     match field.value() {
         Value::Text(text) if text.eq_ignore_ascii_case("always") => SyncInterval::Always,
-        _ => match reader.part_span(field) {
+        _ => match reader.read_duration_field(field) {
             Duration::ZERO => SyncInterval::Every(SYNC_INTERVAL),
             interval => SyncInterval::Every(interval),
         },
@@ -283,9 +283,9 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(120);
 
 impl Reader<'_> {
     /// Rejects a `store_dir` that is set both at the top level and in the `jetstream` block.
-    pub(super) fn settle_jetstream(&mut self) {
+    pub(super) fn validate_store_dir(&mut self) {
         let is_in_both = self.draft.store_dir.is_some() && self.draft.jetstream.store_dir.is_some();
-        if let Some(position) = self.place_of("store_dir").filter(|_| is_in_both) {
+        if let Some(position) = self.position_of_option("store_dir").filter(|_| is_in_both) {
             self.fault(position, "Duplicate \"store_dir\" configuration");
         }
     }

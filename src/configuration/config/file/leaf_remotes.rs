@@ -3,10 +3,10 @@
 //! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
 
 use super::cluster::{compression, span};
-use super::{Field, Placed, Reader, subjects, tls};
+use super::{Field, Positioned, Reader, subjects, tls};
 use crate::config::cluster::{Compression, Login, RouteUrl};
 use crate::config::language::{Map, Value};
-use crate::config::leafnodes::{HttpProxy, LeafProof, LeafRemote, LeafUrl};
+use crate::config::leafnodes::{HttpProxy, LeafCredentials, LeafRemote, LeafUrl};
 use crate::config::shown;
 use crate::model::Secret;
 use nkeys::{KeyPair, KeyPairType};
@@ -20,10 +20,10 @@ pub(super) fn read<'a>(
     dial_timeout: Option<Duration>,
 ) -> Vec<LeafRemote> {
     let mut remotes: Vec<LeafRemote> = Vec::new();
-    for Placed { position, value } in reader.maps(field.list(), "a remote") {
+    for Positioned { position, value } in reader.maps(field.list(), "a remote") {
         let remote = remote(reader, value, dial_timeout);
         let Some(first) = remote.urls.first() else {
-            reader.note_no_effect(position, "a remote", "it has no URL");
+            reader.warn_no_effect(position, "a remote", "it has no URL");
             continue;
         };
         let is_like_first = |url: &LeafUrl| url.is_websocket == first.is_websocket;
@@ -38,7 +38,7 @@ pub(super) fn read<'a>(
         }
         let value = remote.account.clone();
         let accounts = &mut reader.gathered.leafnodes.of_remotes;
-        accounts.push(Placed { position, value });
+        accounts.push(Positioned { position, value });
         remotes.push(remote);
     }
     remotes
@@ -63,7 +63,7 @@ fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Durati
                     reader.fault(part.position(), reason);
                 }
             }
-            "tls" => remote.tls = Some(tls::for_dials(reader, &part)),
+            "tls" => remote.tls = Some(tls::read_outbound_tls(reader, &part)),
             "hub" => remote.is_hub = part.switch(),
             "deny_imports" => remote.deny_imports = patterns(reader, &part),
             "deny_exports" => remote.deny_exports = patterns(reader, &part),
@@ -78,9 +78,9 @@ fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Durati
             "ws_compression" => keeps_frames = part.switch(),
             "jetstream_cluster_migrate" => {
                 let why = "streams keep their leaders while this connection is down";
-                note_unless_off(reader, &part, why);
+                warn_unless_disabled(reader, &part, why);
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     // As in nats-server, `ws_compression` disables S2, which would hide the frames from proxies
@@ -93,14 +93,14 @@ fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Durati
     remote
 }
 
-fn note_unless_off<'a>(reader: &mut Reader<'a>, field: &Field<'a>, why: &str) {
+fn warn_unless_disabled<'a>(reader: &mut Reader<'a>, field: &Field<'a>, why: &str) {
     if !matches!(field.value(), Value::Boolean(false)) {
-        reader.note_no_effect(field.position(), field.key, why);
+        reader.warn_no_effect(field.position(), field.key, why);
     }
 }
 
 fn urls<'a>(reader: &mut Reader<'a>, field: &Field<'a>, urls: &mut Vec<LeafUrl>) {
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         match LeafUrl::parse(value) {
             Ok(url) if urls.contains(&url) => {
                 reader.warn(position, "Duplicate leafnode entry detected");
@@ -113,7 +113,7 @@ fn urls<'a>(reader: &mut Reader<'a>, field: &Field<'a>, urls: &mut Vec<LeafUrl>)
 
 fn patterns<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
     let mut patterns = Vec::new();
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         if !subjects::is_pattern(value) {
             let reason = format!("subject {} is not a valid subject", shown(value));
             reader.fault(position, reason);
@@ -123,17 +123,17 @@ fn patterns<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
     patterns
 }
 
-fn proof<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> LeafProof {
+fn proof<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> LeafCredentials {
     if field.name() == "credentials" {
         let path = expanded(field.text(), |name| reader.machine.0.variable(name));
-        return LeafProof::Creds(path);
+        return LeafCredentials::Creds(path);
     }
     let pair = KeyPair::from_seed(field.text());
     if !pair.is_ok_and(|pair| pair.key_pair_type() == KeyPairType::User) {
         let reason = "Remote leafnode nkey is not a valid seed";
         reader.fault(field.position(), reason);
     }
-    LeafProof::Seed(Secret::new(field.text()))
+    LeafCredentials::Seed(Secret::new(field.text()))
 }
 
 /// Expands `$NAME`, `${NAME}` and a leading `~` in a path.
@@ -166,8 +166,8 @@ fn proxy<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HttpProxy> {
             "username" => part.text().clone_into(&mut login.user),
             "password" => login.password = Secret::new(part.text()),
             "timeout" => timeout = span(reader, &part),
-            "tls" => tls = Some(tls::for_dials(reader, &part)),
-            _ => part.misshapen(),
+            "tls" => tls = Some(tls::read_outbound_tls(reader, &part)),
+            _ => part.unreachable_type(),
         }
     }
     let is_secure = url.starts_with("https://");

@@ -5,8 +5,8 @@
 use super::addresses::{advertise, listen, port};
 use super::cluster::{LIMIT_BYTES, compression, number, span, write_timeout};
 use super::gathered::{GLOBAL, SYSTEM};
-use super::unused::why_without_effect;
-use super::{Field, Placed, Reader, leaf_remotes, tls};
+use super::unused::no_effect_reason;
+use super::{Field, Positioned, Reader, leaf_remotes, tls};
 use crate::claims::is_public_key;
 use crate::config::cluster::Compression;
 use crate::config::language::{Map, Position};
@@ -25,10 +25,10 @@ const MIN_VERSION_MIN: [u32; 3] = [2, 8, 0];
 #[derive(Debug, Default)]
 pub(super) struct Written {
     /// Each user with the name of its account.
-    users: Vec<(User, Placed<String>)>,
-    account: Option<Placed<String>>,
+    users: Vec<(User, Positioned<String>)>,
+    account: Option<Positioned<String>>,
     /// The local accounts of the remotes.
-    pub(super) of_remotes: Vec<Placed<String>>,
+    pub(super) of_remotes: Vec<Positioned<String>>,
 }
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
@@ -36,11 +36,11 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.draft.options.leafnodes = block(reader, field);
     // Configuration templates often emit a block that makes no connections. Errors in such a block
     // are harmless, so discard them.
-    if let Some(why) = why_without_effect("leafnodes", field.value()) {
+    if let Some(why) = no_effect_reason("leafnodes", field.value()) {
         reader.faults.truncate(counts.0);
         reader.warnings.truncate(counts.1);
         reader.gathered.leafnodes = Written::default();
-        reader.note_no_effect(field.position(), field.key, why);
+        reader.warn_no_effect(field.position(), field.key, why);
     }
 }
 
@@ -57,7 +57,7 @@ fn block<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Leafnodes> {
             "port" => leaf.port = port(reader, &part),
             "advertise" => leaf.advertise = advertise(reader, &part),
             "no_advertise" => leaf.no_advertise = part.switch(),
-            "tls" => leaf.tls = Some(tls::for_dials(reader, &part)),
+            "tls" => leaf.tls = Some(tls::read_outbound_tls(reader, &part)),
             "authorization" => auth_timeout = authorization(reader, &part),
             "min_version" => leaf.min_version = min_version(reader, &part),
             "compression" => leaf.compression = compression(reader, &part, Compression::AUTO),
@@ -69,7 +69,7 @@ fn block<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Leafnodes> {
             "reconnect" => leaf.reconnect = span(reader, &part).unwrap_or(leaf.reconnect),
             "dial_timeout" => dial_timeout = span(reader, &part),
             "remotes" => remotes = Some(part),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     if let Some(remotes) = &remotes {
@@ -133,7 +133,7 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durat
             }
             "timeout" => timeout = span(reader, &part),
             "proxy_required" => proxy_required = part.switch(),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     let single = match (name, nkey) {
@@ -171,7 +171,10 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durat
     timeout
 }
 
-fn listed_user<'a>(reader: &mut Reader<'a>, map: &Placed<&'a Map>) -> (User, Placed<String>) {
+fn listed_user<'a>(
+    reader: &mut Reader<'a>,
+    map: &Positioned<&'a Map>,
+) -> (User, Positioned<String>) {
     let mut name = "";
     let mut password = "";
     let mut account = "";
@@ -182,7 +185,7 @@ fn listed_user<'a>(reader: &mut Reader<'a>, map: &Placed<&'a Map>) -> (User, Pla
             "password" => password = part.text(),
             "account" => account = part.text(),
             "proxy_required" => proxy_required = part.switch(),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     if name.is_empty() {
@@ -211,14 +214,14 @@ fn user(credentials: Credentials) -> User {
     }
 }
 
-fn placed(position: Position, name: &str) -> Placed<String> {
+fn placed(position: Position, name: &str) -> Positioned<String> {
     let value = name.to_owned();
-    Placed { position, value }
+    Positioned { position, value }
 }
 
 impl Reader<'_> {
     /// Resolves the account names in the block. Must run after the system account is resolved.
-    pub(super) fn settle_leafnodes(&mut self) {
+    pub(super) fn resolve_leafnodes(&mut self) {
         let written = std::mem::take(&mut self.gathered.leafnodes);
         if self.draft.trust.is_some() {
             return self.check_leafnodes_of_operators(written);
@@ -241,8 +244,8 @@ impl Reader<'_> {
         leaf.auth = (!users.is_empty()).then_some(Auth::Users(users));
         if leaf.port.is_some()
             && options.gateway.is_some()
-            && self.place_of("system_account").is_none()
-            && let Some(position) = self.place_of("leafnodes")
+            && self.position_of_option("system_account").is_none()
+            && let Some(position) = self.position_of_option("leafnodes")
         {
             let reason = "leaf nodes and gateways (both being defined) require a system account \
                           to also be configured";
@@ -257,7 +260,7 @@ impl Reader<'_> {
         }
         if let Some(account) = written.account {
             let why = "the token of a leaf node names its account";
-            self.note_no_effect(account.position, "account", why);
+            self.warn_no_effect(account.position, "account", why);
         }
         for name in written.of_remotes {
             if !is_public_key(&name.value, &KeyPairType::Account) {
@@ -269,7 +272,7 @@ impl Reader<'_> {
     }
 
     /// Looks up an account by name. If it is unknown, reports an error and returns `$G`.
-    fn local_account(&mut self, name: &Placed<String>, place: &str) -> AccountId {
+    fn local_account(&mut self, name: &Positioned<String>, place: &str) -> AccountId {
         let options = &self.draft.options;
         let has_own = options.system_account == AccountId::SYSTEM && !options.no_system_account;
         let found = match &*name.value {

@@ -84,7 +84,7 @@ fn destination<'a>(
             "destination" => subject = part.text(),
             "weight" => share = Some(weight(reader, &part)),
             "cluster" => cluster = part.text(),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     let Some(weight) = share else {
@@ -107,7 +107,7 @@ fn weight<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u8> {
             let digits = text.strip_suffix('%').unwrap_or(text);
             (digits.parse().ok(), shown(text))
         }
-        _ => field.misshapen(),
+        _ => field.unreachable_type(),
     };
     let weight = number
         .and_then(|number| u8::try_from(number).ok())

@@ -48,15 +48,15 @@ mod users;
 mod values;
 mod websocket;
 
-use super::finish::Contradiction;
+use super::finish::OptionConflict;
 use super::flags::Flags;
 use super::language::{
-    Document, Fault, List, Map, MapEntry, Position, Surroundings, Unwritten, Value, as_utf8,
+    ConfigError, Document, List, Map, MapEntry, Position, Surroundings, Unwritten, Value, as_utf8,
     digest, parse,
 };
 use super::shown;
 use super::source::ConfigFile;
-use super::table::{Draft, OptionKind, Options, Row, Shape, Sort, find_key, is_section, rows};
+use super::table::{Draft, OptionKind, Options, Row, Shape, ValueType, find_key, is_section, rows};
 use super::{subjects, system_names};
 use crate::model::{self, Account};
 use gathered::Gathered;
@@ -89,7 +89,7 @@ pub struct Configured {
     pub options: Options,
     /// Problems that nats-server logs at startup, but treats as errors when it only checks the
     /// file.
-    pub warnings: Vec<Fault>,
+    pub warnings: Vec<ConfigError>,
 }
 
 impl FileRequest {
@@ -109,8 +109,11 @@ impl FileRequest {
     ///
     /// # Errors
     /// All problems in the file, warnings first. With `check_only`, warnings count as errors.
-    pub fn configure(&self, surroundings: &dyn Surroundings) -> Result<Configured, Vec<Fault>> {
-        self.configure_again(surroundings, &model::predefined())
+    pub fn configure(
+        &self,
+        surroundings: &dyn Surroundings,
+    ) -> Result<Configured, Vec<ConfigError>> {
+        self.reconfigure(surroundings, &model::predefined())
     }
 
     /// Loads the file for a server that already has the accounts `known`. Existing accounts keep
@@ -118,18 +121,18 @@ impl FileRequest {
     ///
     /// # Errors
     /// As for [`FileRequest::configure`].
-    pub fn configure_again(
+    pub fn reconfigure(
         &self,
         surroundings: &dyn Surroundings,
         known: &[Account],
-    ) -> Result<Configured, Vec<Fault>> {
+    ) -> Result<Configured, Vec<ConfigError>> {
         let parsed = |path| parse(path, surroundings).map_err(|fault| vec![fault]);
         let document = parsed(&self.path)?;
         let of_streaming = self.streaming_path.as_deref().map(parsed).transpose()?;
         let mut reader = Reader::new(&document, known, surroundings);
         if document.root.is_empty() {
             let text = format!("{}: config has no values or is empty", self.path);
-            reader.warnings.push(Fault::general(text));
+            reader.warnings.push(ConfigError::general(text));
         }
         reader.draft.streaming.is_on = self.has_streaming;
         match &of_streaming {
@@ -139,7 +142,7 @@ impl FileRequest {
         reader.settle();
         self.flags.apply(&mut reader.draft);
         reader.draft.streaming.read_key_variable(surroundings);
-        reader.note_missing_jetstream();
+        reader.warn_missing_jetstream();
         reader.note_unused_directory();
         reader.note_quoted_variables(&document.root);
         reader.draft.jetstream_on &= !self.uses_jetstream_of_hub;
@@ -147,7 +150,7 @@ impl FileRequest {
         if reader.faults.is_empty()
             && let Err(contradiction) = &finished
         {
-            reader.contradict(contradiction);
+            reader.report_conflict(contradiction);
         }
         let Reader {
             mut faults,
@@ -160,7 +163,7 @@ impl FileRequest {
                 options.config_file = Some(ConfigFile {
                     path: self.path.clone(),
                     digest: digest(&document.root),
-                    notes: notes.iter().map(Fault::headline).collect(),
+                    notes: notes.iter().map(ConfigError::headline).collect(),
                 });
                 Ok(Configured { options, warnings })
             }
@@ -181,10 +184,10 @@ pub struct Reader<'a> {
     gathered: Gathered,
     /// The table rows that have been set, each with the position of its key.
     seen: Vec<(&'static Row, Position)>,
-    faults: Vec<Fault>,
-    warnings: Vec<Fault>,
+    faults: Vec<ConfigError>,
+    warnings: Vec<ConfigError>,
     /// Reports of settings that have no effect. They do not make the file invalid.
-    notes: Vec<Fault>,
+    notes: Vec<ConfigError>,
 }
 
 /// Access to the files of this machine.
@@ -237,7 +240,7 @@ impl<'a> Field<'a> {
     fn text(&self) -> &'a str {
         match self.value() {
             Value::Text(text) => text,
-            _ => self.misshapen(),
+            _ => self.unreachable_type(),
         }
     }
 
@@ -245,7 +248,7 @@ impl<'a> Field<'a> {
     fn switch(&self) -> bool {
         match self.value() {
             Value::Boolean(on) => *on,
-            _ => self.misshapen(),
+            _ => self.unreachable_type(),
         }
     }
 
@@ -253,7 +256,7 @@ impl<'a> Field<'a> {
     fn map(&self) -> &'a Map {
         match self.value() {
             Value::Map(map) => map,
-            _ => self.misshapen(),
+            _ => self.unreachable_type(),
         }
     }
 
@@ -261,14 +264,14 @@ impl<'a> Field<'a> {
     fn list(&self) -> &'a List {
         match self.value() {
             Value::List(list) => list,
-            _ => self.misshapen(),
+            _ => self.unreachable_type(),
         }
     }
 
     /// Panics, because the table and a parser disagree: the row has no parser, or allows a type
     /// that its parser does not expect. A test rules this out by giving every row a value of every
     /// type.
-    fn misshapen(&self) -> ! {
+    fn unreachable_type(&self) -> ! {
         unreachable!("{} is not what its row says", self.row.name())
     }
 }
@@ -282,7 +285,7 @@ impl fmt::Debug for Field<'_> {
 
 /// A value with its position in the file.
 #[derive(Debug)]
-struct Placed<T> {
+struct Positioned<T> {
     position: Position,
     value: T,
 }
@@ -322,7 +325,7 @@ impl<'a> Reader<'a> {
                     }
                     continue;
                 }
-                self.refuse_empty_secret(row, key, entry);
+                self.reject_empty_secret(row, key, entry);
                 match self.value(row, key, entry) {
                     Ok(()) => self.seen.push((row, entry.position)),
                     Err(reason) => self.fault(entry.position, reason),
@@ -346,7 +349,7 @@ impl<'a> Reader<'a> {
             match find_key(&path) {
                 None => self.unknown(section, &path, key, entry),
                 Some(row) => match &row.kind {
-                    OptionKind::Part(_) if self.refuse_empty_secret(row, key, entry) => {}
+                    OptionKind::Part(_) if self.reject_empty_secret(row, key, entry) => {}
                     OptionKind::Part(shape) => parts.extend(self.shaped(row, shape, key, entry)),
                     _ => {
                         if let Err(reason) = self.value(row, key, entry) {
@@ -361,7 +364,7 @@ impl<'a> Reader<'a> {
 
     /// Rejects an empty password or token, unless it is written literally as `""`, because an empty
     /// secret would admit every client. Returns `true` if the value was rejected.
-    fn refuse_empty_secret(&mut self, row: &Row, key: &str, entry: &MapEntry) -> bool {
+    fn reject_empty_secret(&mut self, row: &Row, key: &str, entry: &MapEntry) -> bool {
         let name = row.name();
         let is_secret = SECRETS.contains(&name.rsplit_once('.').map_or(name, |(_, name)| name));
         let is_empty = matches!(&entry.value, Value::Text(text) if text.is_empty());
@@ -379,11 +382,11 @@ impl<'a> Reader<'a> {
 
     /// The maps in a list. Any other element is an error, in which `what` describes the expected
     /// element.
-    fn maps(&mut self, list: &'a List, what: &str) -> Vec<Placed<&'a Map>> {
+    fn maps(&mut self, list: &'a List, what: &str) -> Vec<Positioned<&'a Map>> {
         let mut maps = Vec::with_capacity(list.elements.len());
         for (position, element) in &list.elements {
             match element {
-                Value::Map(map) => maps.push(Placed {
+                Value::Map(map) => maps.push(Positioned {
                     position: *position,
                     value: &**map,
                 }),
@@ -398,10 +401,10 @@ impl<'a> Reader<'a> {
 
     /// The strings of a field that takes a string or a list of strings. Any other element is an
     /// error.
-    fn texts(&mut self, field: &Field<'a>) -> Vec<Placed<&'a str>> {
+    fn texts(&mut self, field: &Field<'a>) -> Vec<Positioned<&'a str>> {
         let list = match field.value() {
             Value::Text(text) => {
-                return vec![Placed {
+                return vec![Positioned {
                     position: field.position(),
                     value: text,
                 }];
@@ -411,7 +414,7 @@ impl<'a> Reader<'a> {
         let mut texts = Vec::with_capacity(list.elements.len());
         for (position, element) in &list.elements {
             match element {
-                Value::Text(text) => texts.push(Placed {
+                Value::Text(text) => texts.push(Positioned {
                     position: *position,
                     value: &**text,
                 }),
@@ -441,12 +444,12 @@ impl<'a> Reader<'a> {
 
     fn unknown(&mut self, section: &str, path: &str, key: &str, entry: &MapEntry) {
         // Skip the search for a similar key if the error would not be reported anyway.
-        if !entry.is_referred_to() && self.faults.len() <= FAULTS_MAX {
+        if !entry.is_referenced() && self.faults.len() <= ERRORS_MAX {
             self.fault(entry.position, unknown_field(key, path, section));
         }
     }
 
-    fn contradict(&mut self, contradiction: &Contradiction) {
+    fn report_conflict(&mut self, contradiction: &OptionConflict) {
         let part = self
             .seen
             .iter()
@@ -456,7 +459,7 @@ impl<'a> Reader<'a> {
             Some((_, position)) => self.fault(*position, contradiction.text.clone()),
             None => self
                 .faults
-                .push(Fault::general(contradiction.text.as_str())),
+                .push(ConfigError::general(contradiction.text.as_str())),
         }
     }
 
@@ -472,17 +475,17 @@ impl<'a> Reader<'a> {
         push(&mut self.notes, self.document, position, text.into());
     }
 
-    fn note_no_effect(&mut self, position: Position, key: &str, why: &str) {
+    fn warn_no_effect(&mut self, position: Position, key: &str, why: &str) {
         self.note(position, format!("{key} has no effect: {why}"));
     }
 }
 
-/// Records an error. After `FAULTS_MAX` errors, adds a single "and more" and drops the rest.
-fn push(faults: &mut Vec<Fault>, document: &Document, position: Position, reason: String) {
-    if faults.len() < FAULTS_MAX {
+/// Records an error. After `ERRORS_MAX` errors, adds a single "and more" and drops the rest.
+fn push(faults: &mut Vec<ConfigError>, document: &Document, position: Position, reason: String) {
+    if faults.len() < ERRORS_MAX {
         faults.push(document.fault(position, reason));
-    } else if faults.len() == FAULTS_MAX {
-        faults.push(Fault::general("and more"));
+    } else if faults.len() == ERRORS_MAX {
+        faults.push(ConfigError::general("and more"));
     }
 }
 
@@ -497,15 +500,15 @@ fn path(section: &str, key: &str) -> String {
 }
 
 /// The type of a value, or `None` for a date, which no option accepts.
-fn sort(value: &Value) -> Option<Sort> {
+fn sort(value: &Value) -> Option<ValueType> {
     Some(match value {
-        Value::Text(_) => Sort::Text,
-        Value::Boolean(_) => Sort::Boolean,
-        Value::Integer(_) => Sort::Integer,
-        Value::Float(_) => Sort::Float,
+        Value::Text(_) => ValueType::Text,
+        Value::Boolean(_) => ValueType::Boolean,
+        Value::Integer(_) => ValueType::Integer,
+        Value::Float(_) => ValueType::Float,
         Value::Date(_) => return None,
-        Value::List(_) => Sort::List,
-        Value::Map(_) => Sort::Map,
+        Value::List(_) => ValueType::List,
+        Value::Map(_) => ValueType::Map,
     })
 }
 
@@ -535,7 +538,7 @@ fn unknown_field(key: &str, path: &str, section: &str) -> String {
     text
 }
 
-const FAULTS_MAX: usize = 20;
+const ERRORS_MAX: usize = 20;
 /// Keys whose values must not come from an empty variable.
 const SECRETS: &[&str] = &["password", "token"];
 

@@ -4,7 +4,7 @@
 
 use super::addresses::{listen, port, text};
 use super::cluster::{number, span};
-use super::unused::why_without_effect;
+use super::unused::no_effect_reason;
 use super::{Field, Reader, tls, websocket};
 use crate::config::mqtt::{Mqtt, SESSION_STORES_MAX};
 use crate::config::shown;
@@ -12,8 +12,8 @@ use crate::config::subjects;
 use crate::model::Auth;
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    if let Some(why) = why_without_effect("mqtt", field.value()) {
-        return reader.note_no_effect(field.position(), field.key, why);
+    if let Some(why) = no_effect_reason("mqtt", field.value()) {
+        return reader.warn_no_effect(field.position(), field.key, why);
     }
     let mut mqtt = Mqtt::default();
     let mut own_port = None;
@@ -47,13 +47,13 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "consumer_inactive_threshold" => {
                 let why =
                     "MQTT sessions have no consumers; max_session_expiry ends unused sessions";
-                reader.note_no_effect(part.position(), part.key, why);
+                reader.warn_no_effect(part.position(), part.key, why);
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     if own_port.is_none() {
-        reader.note_no_effect(field.position(), field.key, "it has no port");
+        reader.warn_no_effect(field.position(), field.key, "it has no port");
     }
     reader.draft.options.mqtt = own_port.map(|port| Mqtt { port, ..mqtt });
 }
@@ -71,7 +71,7 @@ fn domain<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> String {
 
 impl Reader<'_> {
     /// Rejects a single user or token in the `mqtt` block if the server also has a user list.
-    pub(super) fn settle_mqtt(&mut self, has_users: bool) {
+    pub(super) fn validate_mqtt_auth(&mut self, has_users: bool) {
         let auth = self
             .draft
             .options
@@ -85,7 +85,10 @@ impl Reader<'_> {
                 "username"
             }
         });
-        if let Some((what, position)) = what.filter(|_| has_users).zip(self.place_of("mqtt")) {
+        if let Some((what, position)) = what
+            .filter(|_| has_users)
+            .zip(self.position_of_option("mqtt"))
+        {
             let reason =
                 format!("mqtt authentication {what} not compatible with presence of users/nkeys");
             self.fault(position, reason);

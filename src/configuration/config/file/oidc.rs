@@ -2,7 +2,7 @@
 
 use super::gathered::GLOBAL;
 use super::values::wrong_type;
-use super::{Field, Placed, Reader, permissions, users};
+use super::{Field, Positioned, Reader, permissions, users};
 use crate::config::language::{Map, Position, Value};
 use crate::config::shown;
 use crate::model::{
@@ -12,13 +12,13 @@ use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 
 /// The account name of each rule, in file order. The account may be defined later in the file.
-pub(super) type Written = Vec<Placed<String>>;
+pub(super) type Written = Vec<Positioned<String>>;
 
 /// Reads `authorization { oidc }`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.oidc.clear();
     let mut issuers: Vec<OidcIssuer> = Vec::new();
-    for Placed { position, value } in reader.maps(field.list(), "an issuer") {
+    for Positioned { position, value } in reader.maps(field.list(), "an issuer") {
         let new = issuer(reader, position, value);
         let name = &new.provider.issuer;
         if issuers.iter().any(|old| old.provider.issuer == *name) {
@@ -45,7 +45,7 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
         ..OidcIssuer::default()
     };
     let mut keys_file = None;
-    refuse_repeats(reader, map);
+    reject_repeated_keys(reader, map);
     for part in reader.parts("oidc", map) {
         match part.name() {
             "issuer" => part.text().clone_into(&mut provider.issuer),
@@ -69,7 +69,7 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
                     .rules
                     .extend(maps.into_iter().map(|map| rule(reader, map)));
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     if let Some(field) = keys_file {
@@ -136,7 +136,7 @@ fn check_keys_file(reader: &mut Reader<'_>, field: &Field<'_>, algorithms: &[Str
 }
 
 /// Rejects repeated keys. Only the last value would count, which would silently drop a condition.
-fn refuse_repeats(reader: &mut Reader<'_>, map: &Map) {
+fn reject_repeated_keys(reader: &mut Reader<'_>, map: &Map) {
     for (name, entry) in map.in_order().into_iter().filter(|it| it.1.is_repeated) {
         let reason = format!(
             "{} is given twice: write it once, with all its values",
@@ -146,20 +146,20 @@ fn refuse_repeats(reader: &mut Reader<'_>, map: &Map) {
     }
 }
 
-fn rule<'a>(reader: &mut Reader<'a>, map: Placed<&'a Map>) -> OidcRule {
+fn rule<'a>(reader: &mut Reader<'a>, map: Positioned<&'a Map>) -> OidcRule {
     let mut rule = OidcRule::default();
-    let mut account = Placed {
+    let mut account = Positioned {
         position: map.position,
         value: GLOBAL.to_owned(),
     };
-    refuse_repeats(reader, map.value);
+    reject_repeated_keys(reader, map.value);
     for part in reader.parts("oidc_rule", map.value) {
         match part.name() {
             "claims" => rule.claims = claims(reader, part.map()),
             "account" => (account.position, account.value) = (part.position(), part.text().into()),
             "permissions" => rule.permissions = Some(permissions::read(reader, &part)),
             "allowed_connection_types" => rule.connection_types = Some(users::ways(reader, &part)),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     reader.gathered.oidc.push(account);
@@ -168,7 +168,7 @@ fn rule<'a>(reader: &mut Reader<'a>, map: Placed<&'a Map>) -> OidcRule {
 
 fn claims(reader: &mut Reader<'_>, map: &Map) -> Vec<(String, Vec<String>)> {
     let mut claims = Vec::new();
-    refuse_repeats(reader, map);
+    reject_repeated_keys(reader, map);
     for (name, entry) in map.in_order() {
         if entry.is_respelled {
             let why = "is read as a number or as true or false, and not as typed: put it in quotes";
@@ -198,7 +198,7 @@ fn claims(reader: &mut Reader<'_>, map: &Map) -> Vec<(String, Vec<String>)> {
 impl Reader<'_> {
     /// Resolves the account of each rule. A rule without permissions gets the account's default
     /// permissions.
-    pub(super) fn settle_oidc(&mut self) {
+    pub(super) fn resolve_oidc(&mut self) {
         let mut issuers = std::mem::take(&mut self.draft.options.oidc);
         let rules = issuers.iter_mut().flat_map(|issuer| &mut issuer.rules);
         for (rule, name) in rules.zip(std::mem::take(&mut self.gathered.oidc)) {

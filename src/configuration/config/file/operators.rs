@@ -3,7 +3,7 @@
 //! *Control path.* Pure: files are accessed through `Surroundings`. `account_loader` turns the JWTs
 //! into accounts.
 
-use super::{Field, Placed, Reader};
+use super::{Field, Positioned, Reader};
 use crate::claims::{Operator, Signed, TOKEN_PREFIX, Token, is_public_key, token_in};
 use crate::config::NATS_SERVER_VERSION;
 use crate::config::duration::parse_duration;
@@ -26,8 +26,8 @@ pub(super) struct Written {
     resolver: Option<Resolver>,
     tls: ResolverTls,
     preloads: BTreeMap<String, String>,
-    pinned_accounts: Option<Placed<BTreeSet<String>>>,
-    sentinel: Option<Placed<String>>,
+    pinned_accounts: Option<Positioned<BTreeSet<String>>>,
+    sentinel: Option<Positioned<String>>,
 }
 
 impl Written {
@@ -39,7 +39,7 @@ impl Written {
 /// Reads `operator`: JWTs, or paths of files that contain them.
 pub(super) fn operators<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.trust.position = Some(field.position());
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         let text = if value.starts_with(TOKEN_PREFIX) {
             Ok(value.to_owned())
         } else {
@@ -65,7 +65,7 @@ pub(super) fn operators<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 /// Reads `trusted_keys`.
 pub(super) fn trusted_keys<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.trust.position = Some(field.position());
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         if !is_public_key(value, &KeyPairType::Operator) {
             let key = shown(value);
             let reason = format!("trust key {key} required to be a valid public operator nkey");
@@ -135,7 +135,7 @@ fn directory_resolver<'a>(
             ("interval", _) => interval = span(reader, &part),
             ("ttl", _) => ttl = span(reader, &part),
             ("timeout", _) => timeout = span(reader, &part),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     let directory = |deletion, files_max| TokenDirectory {
@@ -166,7 +166,7 @@ fn directory_resolver<'a>(
         "CACHE" if hard_delete.is_some() => Err("CACHE does not accept hard_delete"),
         "CACHE" => {
             let files_max = if files_max == 0 {
-                CACHED_DEFAULT
+                CACHE_FILES_DEFAULT
             } else {
                 files_max
             };
@@ -202,9 +202,9 @@ pub(super) fn resolver_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "key_file" => key = Some(part.text().into()),
             "insecure" => tls.insecure = part.switch(),
             "timeout" | "verify" => {
-                reader.note_no_effect(part.position(), part.key, "it is for ports that accept TLS");
+                reader.warn_no_effect(part.position(), part.key, "it is for ports that accept TLS");
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     if certificate.is_some() != key.is_some() {
@@ -239,7 +239,7 @@ pub(super) fn preload<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 /// Reads `resolver_pinned_accounts`.
 pub(super) fn pinned_accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut keys = BTreeSet::new();
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         if !is_public_key(value, &KeyPairType::Account) {
             let key = shown(value);
             let reason = format!("pinned account key {key} is not a valid public account nkey");
@@ -247,7 +247,7 @@ pub(super) fn pinned_accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         }
         keys.insert(value.to_owned());
     }
-    reader.gathered.trust.pinned_accounts = Some(Placed {
+    reader.gathered.trust.pinned_accounts = Some(Positioned {
         position: field.position(),
         value: keys,
     });
@@ -255,7 +255,7 @@ pub(super) fn pinned_accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 
 /// Reads `default_sentinel`.
 pub(super) fn sentinel<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    reader.gathered.trust.sentinel = Some(Placed {
+    reader.gathered.trust.sentinel = Some(Positioned {
         position: field.position(),
         value: field.text().to_owned(),
     });
@@ -264,15 +264,15 @@ pub(super) fn sentinel<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 impl Reader<'_> {
     /// Resolves which operators and accounts the server trusts. Must run before the system account
     /// is resolved.
-    pub(super) fn settle_trust(&mut self) {
+    pub(super) fn resolve_trust(&mut self) {
         let written = std::mem::take(&mut self.gathered.trust);
         let Some(position) = written.position else {
-            return self.settle_without_operator(&written);
+            return self.check_without_operator(&written);
         };
-        let resolver = self.settle_resolver(&written, position);
-        if let Some(position) = self.place_of("accounts") {
+        let resolver = self.choose_resolver(&written, position);
+        if let Some(position) = self.position_of_option("accounts") {
             if self.gathered.defined.is_empty() {
-                self.note_no_effect(position, "accounts", "it is empty")
+                self.warn_no_effect(position, "accounts", "it is empty")
             } else {
                 let reason = "operators do not allow Accounts to be configured directly";
                 self.fault(position, reason);
@@ -288,11 +288,11 @@ impl Reader<'_> {
                 self.fault(position, reason);
             }
         }
-        let system = self.system_of_operators(&written.operators, position);
+        let system = self.operator_system_account(&written.operators, position);
         let mut trust = Trust {
             operators: written.operators,
             trusted_keys: written.trusted_keys,
-            default_sentinel: self.settle_sentinel(written.sentinel),
+            default_sentinel: self.validate_sentinel(written.sentinel),
             operator_tokens: written.operator_tokens,
             resolver,
             preloads: written.preloads,
@@ -309,7 +309,7 @@ impl Reader<'_> {
     }
 
     /// The configured resolver. If there is none and a single operator, its account server is used.
-    fn settle_resolver(&mut self, written: &Written, position: Position) -> Resolver {
+    fn choose_resolver(&mut self, written: &Written, position: Position) -> Resolver {
         let of_operator = || match &written.operators[..] {
             [operator] => {
                 let url = operator.claims.account_server_url.trim_end_matches('/');
@@ -319,7 +319,7 @@ impl Reader<'_> {
         };
         match written.resolver.clone().or_else(of_operator) {
             Some(Resolver::Url { base, .. }) => {
-                if let Some(position) = self.place_of("resolver_preload") {
+                if let Some(position) = self.position_of_option("resolver_preload") {
                     let reason = "resolver preloads only available for writeable resolver types MEM/DIR/CACHE_DIR";
                     self.fault(position, reason);
                 }
@@ -363,8 +363,8 @@ impl Reader<'_> {
     /// operator mode.
     fn drop_single_login(&mut self) {
         for key in ["user", "token"] {
-            if let Some(position) = self.place_of(&format!("authorization.{key}")) {
-                self.note_no_effect(position, key, "with an operator, clients log in with JWTs");
+            if let Some(position) = self.position_of_option(&format!("authorization.{key}")) {
+                self.warn_no_effect(position, key, "with an operator, clients log in with JWTs");
             }
         }
         self.draft.user.clear();
@@ -372,7 +372,7 @@ impl Reader<'_> {
     }
 
     /// Reports operator-only options in a file that has no operator.
-    fn settle_without_operator(&mut self, written: &Written) {
+    fn check_without_operator(&mut self, written: &Written) {
         let keys = [
             "resolver",
             "resolver_preload",
@@ -380,8 +380,8 @@ impl Reader<'_> {
             "resolver_tls",
         ];
         for key in keys {
-            if let Some(position) = self.place_of(key) {
-                self.note_no_effect(position, key, "there is no operator, so no JWT is checked");
+            if let Some(position) = self.position_of_option(key) {
+                self.warn_no_effect(position, key, "there is no operator, so no JWT is checked");
             }
         }
         let sentinel = written.sentinel.as_ref();
@@ -393,7 +393,7 @@ impl Reader<'_> {
 
     /// Returns the public nkey of the system account: the configured one, or else that of the only
     /// operator.
-    fn system_of_operators(
+    fn operator_system_account(
         &mut self,
         operators: &[Signed<Operator>],
         position: Position,
@@ -412,7 +412,7 @@ impl Reader<'_> {
             if of_operator.is_empty() {
                 return None;
             }
-            self.gathered.system_account = Some(Placed {
+            self.gathered.system_account = Some(Positioned {
                 position,
                 value: of_operator.clone(),
             });
@@ -429,8 +429,8 @@ impl Reader<'_> {
 
     /// Validates the default sentinel. It must be a bearer token, because clients that use it
     /// cannot sign the nonce.
-    fn settle_sentinel(&mut self, written: Option<Placed<String>>) -> Option<Arc<Sentinel>> {
-        let Placed { position, value } = written.filter(|written| !written.value.is_empty())?;
+    fn validate_sentinel(&mut self, written: Option<Positioned<String>>) -> Option<Arc<Sentinel>> {
+        let Positioned { position, value } = written.filter(|written| !written.value.is_empty())?;
         let Ok(user) = Token::user(&value) else {
             self.fault(position, "default sentinel JWT not valid");
             return None;
@@ -469,4 +469,4 @@ fn check_version(operator: &Signed<Operator>) -> Result<(), String> {
 }
 
 /// The default `limit` of a cache resolver, in files, as in nats-server.
-const CACHED_DEFAULT: usize = 1000;
+const CACHE_FILES_DEFAULT: usize = 1000;

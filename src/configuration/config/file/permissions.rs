@@ -4,7 +4,7 @@
 //! operator may have meant the opposite, so it is rejected here unless the rest of the permissions
 //! makes the intent clear.
 
-use super::{Field, Placed, Reader, grants, subjects};
+use super::{Field, Positioned, Reader, grants, subjects};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Position, Value};
 use crate::config::shown;
@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Reads `authorization { default_permissions }`.
 pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let value = read(reader, field);
-    reader.gathered.default_permissions = Some(Placed {
+    reader.gathered.default_permissions = Some(Positioned {
         position: field.position(),
         value,
     });
@@ -40,7 +40,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permission
                 let entries = grants::read(reader, &part, &mut places);
                 granted.get_or_insert_default().entries.extend(entries);
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     permissions.places = Places(Some(Arc::new(places)));
@@ -49,9 +49,9 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permission
     }
     // With `allow_responses`, an empty list allows nothing in nats-server too.
     if permissions.responses.is_none() {
-        settle_empty_allow(reader, publish_at, &mut permissions.publish);
+        handle_empty_allow(reader, publish_at, &mut permissions.publish);
     }
-    settle_empty_allow(reader, subscribe_at, &mut permissions.subscribe);
+    handle_empty_allow(reader, subscribe_at, &mut permissions.subscribe);
     // A user that may respond may publish nothing else, unless `publish` allows it.
     if permissions.responses.is_some() {
         permissions.publish.allow.get_or_insert_default();
@@ -60,12 +60,12 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permission
 }
 
 /// Handles an empty allow list. `empty` is its key, or `None` if there is no such list.
-fn settle_empty_allow(
+fn handle_empty_allow(
     reader: &mut Reader<'_>,
-    empty: Option<Placed<&str>>,
+    empty: Option<Positioned<&str>>,
     rules: &mut SubjectRules,
 ) {
-    let Some(Placed {
+    let Some(Positioned {
         position,
         value: key,
     }) = empty
@@ -79,7 +79,7 @@ fn settle_empty_allow(
     }
     // A deny list makes sense only if other subjects are allowed.
     rules.allow = None;
-    reader.note_no_effect(
+    reader.warn_no_effect(
         position,
         key,
         "it is empty, so all that is not denied is allowed",
@@ -87,9 +87,9 @@ fn settle_empty_allow(
 }
 
 /// The key of a list, if the list is empty.
-fn if_empty<'a>(field: &Field<'a>) -> Option<Placed<&'a str>> {
+fn if_empty<'a>(field: &Field<'a>) -> Option<Positioned<&'a str>> {
     let is_empty = matches!(field.value(), Value::List(list) if list.elements.is_empty());
-    is_empty.then(|| Placed {
+    is_empty.then(|| Positioned {
         position: field.position(),
         value: field.key,
     })
@@ -108,7 +108,7 @@ fn rules<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
     places: &mut BTreeMap<String, String>,
-) -> (SubjectRules, Option<Placed<&'a str>>) {
+) -> (SubjectRules, Option<Positioned<&'a str>>) {
     let mut rules = SubjectRules::default();
     let mut empty = None;
     let verb = field.name();
@@ -121,7 +121,7 @@ fn rules<'a>(
         match part.name() {
             "allow" => (rules.allow, empty) = (Some(list), if_empty(&part)),
             "deny" => rules.deny = list,
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     (rules, empty)
@@ -142,7 +142,7 @@ fn subject_list<'a>(
         reader.document.place(field.position()),
     );
     let mut list = Vec::new();
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         match subject_rule(value, queues) {
             Ok(rule) => {
                 places.insert(
@@ -199,7 +199,7 @@ fn response_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> AllowResponses 
             ("expires", Value::Text(text)) => {
                 limits.expires = expires(reader, part.position(), text);
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     limits

@@ -2,21 +2,21 @@
 //!
 //! *Control path.* Pure.
 
-use super::{Field, Placed, Reader};
+use super::{Field, Positioned, Reader};
 use crate::config::language::Map;
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for part in reader.parts("proxies", field.map()) {
         match part.name() {
             "trusted" => reader.draft.options.trusted_proxies = trusted(reader, &part),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
 }
 
 fn trusted<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
     let mut keys = Vec::new();
-    for Placed { position, value } in reader.maps(field.list(), "a trusted proxy") {
+    for Positioned { position, value } in reader.maps(field.list(), "a trusted proxy") {
         match key(reader, value) {
             Some(key) => keys.push(key),
             // nats-server reports this when it starts.
@@ -38,7 +38,7 @@ fn key<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Option<String> {
                 }
                 key = Some(text.to_owned());
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     key

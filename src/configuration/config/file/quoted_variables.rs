@@ -24,16 +24,16 @@ const SECRET_KEYS: &[&str] = &[
 impl Reader<'_> {
     pub(super) fn note_quoted_variables(&mut self, map: &Map) {
         for (key, entry) in map.in_order() {
-            self.look_at(key, entry.position, &entry.value);
+            self.check_quoted_value(key, entry.position, &entry.value);
         }
     }
 
-    fn look_at(&mut self, key: &str, position: Position, value: &Value) {
+    fn check_quoted_value(&mut self, key: &str, position: Position, value: &Value) {
         match value {
             Value::Map(map) => self.note_quoted_variables(map),
             Value::List(list) => {
                 for (position, element) in &list.elements {
-                    self.look_at(key, *position, element);
+                    self.check_quoted_value(key, *position, element);
                 }
             }
             Value::Text(text)

@@ -1,6 +1,6 @@
 //! The keys of an encrypted Trunkline or nats-server store.
 
-use crate::config::language::{Fault, Map, Surroundings, Value, parse};
+use crate::config::language::{ConfigError, Map, Surroundings, Value, parse};
 use crate::config::streaming::draft::StreamingDraft;
 use crate::model::Secret;
 use std::fmt;
@@ -43,7 +43,7 @@ impl StoreKeys {
     ///
     /// # Errors
     /// If the file cannot be parsed.
-    pub fn read(path: &str, surroundings: &dyn Surroundings) -> Result<StoreKeys, Fault> {
+    pub fn read(path: &str, surroundings: &dyn Surroundings) -> Result<StoreKeys, ConfigError> {
         let document = parse(path, surroundings)?;
         let mut keys = StoreKeys::default();
         for (name, value) in values_in(&document.root, "jetstream") {
@@ -70,7 +70,7 @@ impl StoreKeys {
             }
         }
         streaming.read_key_variable(surroundings);
-        streaming.lend_key(&mut keys);
+        streaming.share_key_with(&mut keys);
         Ok(keys)
     }
 }

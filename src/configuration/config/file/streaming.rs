@@ -7,7 +7,7 @@ use super::values::wrong_type;
 use super::{Field, Reader, path};
 use crate::config::language::{Document, Map, MapEntry, Value};
 use crate::config::shown;
-use crate::config::streaming::draft::WrittenLimits;
+use crate::config::streaming::draft::ConfiguredLimits;
 use crate::config::subjects::is_pattern;
 use crate::config::table::{find_key, is_section};
 
@@ -34,7 +34,7 @@ fn read_keys<'a>(reader: &mut Reader<'a>, entries: Vec<(&'a str, &'a MapEntry)>)
 fn read_channel<'a>(reader: &mut Reader<'a>, pattern: &str, entry: &'a MapEntry) {
     let is_token = |token: &str| matches!(token, "*" | ">") || !token.contains(['*', '>', '/']);
     let map = match &entry.value {
-        _ if entry.is_referred_to() && !matches!(entry.value, Value::Map(_)) => return,
+        _ if entry.is_referenced() && !matches!(entry.value, Value::Map(_)) => return,
         _ if !is_pattern(pattern) || !pattern.split('.').all(is_token) => {
             let reason = format!("invalid channel name {}", shown(pattern));
             return reader.fault(entry.position, reason);
@@ -49,7 +49,7 @@ fn read_channel<'a>(reader: &mut Reader<'a>, pattern: &str, entry: &'a MapEntry)
 
 /// Reads the limits of one channel. They use the same table rows as the global limits, which store
 /// into one place, so the global values are swapped out meanwhile.
-fn read_channel_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> WrittenLimits {
+fn read_channel_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> ConfiguredLimits {
     let (misplaced, entries): (Vec<_>, _) = map.in_order().into_iter().partition(|(key, _)| {
         let name = find_key(&path("store_limits", key)).map(|row| row.name());
         matches!(
@@ -58,7 +58,7 @@ fn read_channel_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> WrittenLimi
         )
     });
     for (key, entry) in misplaced {
-        reader.note_no_effect(entry.position, key, "it is no limit of one channel");
+        reader.warn_no_effect(entry.position, key, "it is no limit of one channel");
     }
     let global = std::mem::take(&mut reader.draft.streaming.limits);
     reader.parts_of("store_limits", entries);
@@ -72,7 +72,7 @@ impl<'a> Reader<'a> {
         let is_flat = self.draft.streaming.is_on && !entries.iter().any(is_block);
         let (own, others) = entries
             .into_iter()
-            .partition(|(key, entry)| is_flat && is_only_of_streaming(key, entry));
+            .partition(|(key, entry)| is_flat && is_streaming_only_key(key, entry));
         self.options_of("", others);
         read_keys(self, own);
     }
@@ -82,7 +82,7 @@ impl<'a> Reader<'a> {
         let entries = self.document.root.in_order();
         let (blocks, entries): (Vec<_>, _) = entries.into_iter().partition(is_block);
         for (key, entry) in blocks {
-            self.note_no_effect(entry.position, key, "the file of -sc replaces it");
+            self.warn_no_effect(entry.position, key, "the file of -sc replaces it");
         }
         self.options_of("", entries);
 
@@ -97,7 +97,7 @@ impl<'a> Reader<'a> {
                     self.fault(entry.position, wrong_type(key, "a map", other));
                 }
                 _ if !is_own && is_of_server(key) => {
-                    self.note_no_effect(entry.position, key, "the server reads the file of -c");
+                    self.warn_no_effect(entry.position, key, "the server reads the file of -c");
                 }
                 _ if has_block => self.unknown("", &path("", key), key, entry),
                 _ => read_keys(self, vec![(key, entry)]),
@@ -117,7 +117,7 @@ impl<'a> Reader<'a> {
             let own = own.display();
             let used = used.display();
             let text = format!("dir {own} has no effect: channels are in the store_dir, {used}");
-            self.notes.push(super::Fault::general(text));
+            self.notes.push(super::ConfigError::general(text));
         }
     }
 }
@@ -133,7 +133,7 @@ fn is_of_server(key: &str) -> bool {
 
 /// Whether a top-level key belongs to streaming. The server also has `tls` and `cluster` blocks, so
 /// those are distinguished by the keys inside them.
-fn is_only_of_streaming(key: &str, entry: &MapEntry) -> bool {
+fn is_streaming_only_key(key: &str, entry: &MapEntry) -> bool {
     let is_telling = |(key, _): (&str, &MapEntry)| {
         let key = key.to_lowercase();
         key.starts_with("client_") || matches!(&*key, "node_id" | "bootstrap" | "peers")

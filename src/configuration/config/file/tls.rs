@@ -2,7 +2,7 @@
 //!
 //! *Control path.* Pure. A block only names files, which the supervisor reads later.
 
-use super::{Field, Placed, Reader};
+use super::{Field, Positioned, Reader};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Value};
 use crate::config::shown;
@@ -22,27 +22,27 @@ pub(super) fn of_clients<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 /// The certificate and key paths, each with its position.
 #[derive(Default)]
 struct Pair<'a> {
-    certificate: Option<Placed<&'a str>>,
-    key: Option<Placed<&'a str>>,
+    certificate: Option<Positioned<&'a str>>,
+    key: Option<Positioned<&'a str>>,
 }
 
 /// Reads the `tls` block of a client-facing listener.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
-    read_with(reader, field, refuse_known_urls, HANDSHAKE_TIMEOUT)
+    read_with(reader, field, reject_known_urls, HANDSHAKE_TIMEOUT)
 }
 
 /// Reads the `tls` block of the WebSocket listener. The timeout is zero if it is not set.
 pub(super) fn of_websocket<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
-    read_with(reader, field, refuse_known_urls, Duration::ZERO)
+    read_with(reader, field, reject_known_urls, Duration::ZERO)
 }
 
 /// Reads the `tls` block of a server-to-server listener.
-pub(super) fn between_servers<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
+pub(super) fn read_server_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
     read_with(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }
 
 /// Reads the `tls` block for outbound connections, which need no certificate.
-pub(super) fn for_dials<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
+pub(super) fn read_outbound_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
     read_parts(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }
 
@@ -120,7 +120,7 @@ fn read_parts<'a>(
             "pinned_certs" => tls.pinned_certs = Some(pinned(reader, &part)),
             "connection_rate_limit" => tls.connection_rate_limit = rate(reader, &part),
             "insecure" => tls.insecure = part.switch(),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     tls.verify |= tls.map;
@@ -146,8 +146,8 @@ fn read_parts<'a>(
 }
 
 /// The field's string with its position. An empty string means unset, as in nats-server.
-fn placed<'a>(field: &Field<'a>) -> Option<Placed<&'a str>> {
-    let placed = Placed {
+fn placed<'a>(field: &Field<'a>) -> Option<Positioned<&'a str>> {
+    let placed = Positioned {
         position: field.position(),
         value: field.text(),
     };
@@ -177,7 +177,7 @@ fn files(reader: &mut Reader<'_>, pair: &Pair<'_>) -> Option<CertificateFiles> {
 fn certificates<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<CertificateFiles> {
     let mut certificates = Vec::new();
     let maps = reader.maps(field.list(), "a certificate");
-    for Placed { position, value } in maps {
+    for Positioned { position, value } in maps {
         let pair = pair(reader, value);
         match (pair.certificate, pair.key) {
             (Some(certificate), Some(key)) => certificates.push(CertificateFiles {
@@ -199,13 +199,13 @@ fn pair<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Pair<'a> {
         match part.name() {
             "cert_file" => pair.certificate = placed(&part),
             "key_file" => pair.key = placed(&part),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     pair
 }
 
-fn refuse_known_urls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+fn reject_known_urls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if field.switch() {
         let reason = format!("{} not supported in this context", field.key);
         reader.fault(field.position(), reason);
@@ -221,7 +221,7 @@ fn timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
             reader.fault(field.position(), reason);
             Duration::ZERO
         }
-        Ok(None) => field.misshapen(),
+        Ok(None) => field.unreachable_type(),
         Err(reason) => {
             reader.fault(field.position(), reason);
             Duration::ZERO
@@ -273,7 +273,7 @@ fn min_version<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> TlsVersion {
 }
 
 /// The strings of a list, which must not be empty.
-fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<&'a str>> {
+fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Positioned<&'a str>> {
     let names = reader.texts(field);
     if names.is_empty() {
         let reason = format!(
@@ -287,7 +287,7 @@ fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<&'a str>>
 
 /// Whether `wanted` names at least one supported entry. If so, dropping the unsupported ones cannot
 /// allow anything that the list forbids.
-fn has_available(known: &[(&str, Availability)], wanted: &[Placed<&str>]) -> bool {
+fn has_available(known: &[(&str, Availability)], wanted: &[Positioned<&str>]) -> bool {
     let is_wanted = |name: &str| wanted.iter().any(|one| one.value == name);
     known.iter().any(|(name, availability)| {
         matches!(availability, Availability::Available) && is_wanted(name)
@@ -296,12 +296,12 @@ fn has_available(known: &[(&str, Availability)], wanted: &[Placed<&str>]) -> boo
 
 fn cipher_suites(
     reader: &mut Reader<'_>,
-    wanted: Vec<Placed<&str>>,
+    wanted: Vec<Positioned<&str>>,
     insecure_allowed: bool,
 ) -> Vec<String> {
     let mut suites = Vec::with_capacity(wanted.len());
     let has_others = has_available(CIPHER_SUITES, &wanted);
-    for Placed { position, value } in wanted {
+    for Positioned { position, value } in wanted {
         let known = CIPHER_SUITES.iter().find(|(name, _)| *name == value);
         let reason = match known.map(|(_, availability)| *availability) {
             Some(Availability::Available) => {
@@ -328,10 +328,10 @@ fn cipher_suites(
     suites
 }
 
-fn curves(reader: &mut Reader<'_>, wanted: Vec<Placed<&str>>) -> Vec<String> {
+fn curves(reader: &mut Reader<'_>, wanted: Vec<Positioned<&str>>) -> Vec<String> {
     let mut curves = Vec::with_capacity(wanted.len());
     let has_others = has_available(CURVES, &wanted);
-    for Placed { position, value } in wanted {
+    for Positioned { position, value } in wanted {
         let known = CURVES.iter().find(|(name, _)| *name == value);
         let reason = match known.map(|(_, availability)| *availability) {
             Some(Availability::Available) => {
@@ -365,7 +365,7 @@ fn pinned<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> BTreeSet<[u8; 32]> 
         reader.fault(field.position(), reason);
     }
     let mut pins = BTreeSet::new();
-    for Placed { position, value } in texts {
+    for Positioned { position, value } in texts {
         match digest(value) {
             Some(pin) => {
                 pins.insert(pin);
@@ -398,7 +398,7 @@ fn digest(text: &str) -> Option<[u8; 32]> {
 /// Reads the connection rate limit. Zero means no limit and yields `None`.
 fn rate<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u32> {
     let Value::Integer(number) = field.value() else {
-        field.misshapen()
+        field.unreachable_type()
     };
     match u32::try_from(*number) {
         Ok(rate) => Some(rate).filter(|rate| *rate > 0),

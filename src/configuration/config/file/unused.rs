@@ -8,7 +8,7 @@ use crate::config::language::{Map, Value};
 
 /// The reason why this value of the option `name` has no effect, or `None` if it has one in
 /// nats-server.
-pub(super) fn why_without_effect(name: &str, value: &Value) -> Option<&'static str> {
+pub(super) fn no_effect_reason(name: &str, value: &Value) -> Option<&'static str> {
     let is_word = |value: &Value, word: &str| matches!(value, Value::Text(text) if text.eq_ignore_ascii_case(word));
     match (name, value) {
         (_, Value::Map(map)) if map.is_empty() => Some("it is empty"),
@@ -44,7 +44,7 @@ fn makes_no_connections(block: &Map) -> bool {
         .all(|(key, entry)| match (&*key.to_lowercase(), &entry.value) {
             ("port" | "listen", Value::Integer(port)) => *port == 0,
             ("remotes" | "gateways", Value::List(servers)) => servers.elements.is_empty(),
-            (key, _) => entry.is_referred_to() || SETTINGS.split_whitespace().any(|one| one == key),
+            (key, _) => entry.is_referenced() || SETTINGS.split_whitespace().any(|one| one == key),
         })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! *Control path.* Pure. `gathered` later checks that names and keys are unique.
 
-use super::{Field, Placed, Reader, permissions};
+use super::{Field, Positioned, Reader, permissions};
 use crate::claims::is_public_key;
 use crate::config::language::{Map, Position, Value};
 use crate::config::system_names::{GROUPS_FILE, USERS_FILE};
@@ -13,7 +13,7 @@ use trunkline_base::ids::AccountId;
 /// Reads `authorization { users }`.
 pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let value = read(reader, field, AccountId::GLOBAL);
-    reader.gathered.users = Some(Placed {
+    reader.gathered.users = Some(Positioned {
         position: field.position(),
         value,
     });
@@ -24,12 +24,12 @@ pub(super) fn read<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
     account: AccountId,
-) -> Vec<Placed<User>> {
+) -> Vec<Positioned<User>> {
     let maps = reader.maps(field.list(), "a user");
     maps.into_iter()
-        .filter_map(|Placed { position, value }| {
+        .filter_map(|Positioned { position, value }| {
             let user = user(reader, position, value, account)?;
-            Some(Placed {
+            Some(Positioned {
                 position,
                 value: user,
             })
@@ -71,7 +71,7 @@ fn user<'a>(
                 rule.group = number(reader, &part, GROUPS_FILE);
                 is_sound &= rule.group.is_some();
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     if !is_sound {
@@ -142,7 +142,7 @@ fn number<'a>(reader: &mut Reader<'a>, field: &Field<'a>, file: &str) -> Option<
     let found = match field.value() {
         Value::Integer(number) => u32::try_from(*number).ok(),
         Value::Text(text) => reader.machine.number(text, file),
-        _ => field.misshapen(),
+        _ => field.unreachable_type(),
     };
     if found.is_none() {
         let what = field.name();
@@ -164,7 +164,7 @@ pub(super) fn ways<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Connec
         reader.fault(field.position(), reason);
     }
     let mut ways = Vec::new();
-    for Placed { position, value } in texts {
+    for Positioned { position, value } in texts {
         match ConnectionType::named(value) {
             Some(way) if ways.contains(&way) => {}
             Some(way) => ways.push(way),

@@ -2,7 +2,7 @@
 //!
 //! *Control path.* Pure. Blocks are parsed by the sibling modules.
 
-use super::unused::why_without_effect;
+use super::unused::no_effect_reason;
 use super::{Field, Reader};
 use crate::config::duration::{GoDuration, parse_duration};
 use crate::config::finish::UNIX_PREFIX;
@@ -10,7 +10,7 @@ use crate::config::language::{MapEntry, Value};
 use crate::config::shown;
 use crate::config::size::{advice_for_fraction, parse_size};
 use crate::config::table::{
-    Expected, OptionKind, Row, Seconds, ValueError, shown_range, shown_span,
+    Expected, OptionKind, Row, Seconds, ValueError, format_duration_range, format_range,
 };
 use std::time::Duration;
 use trunkline_base::go_text::go_quote;
@@ -40,7 +40,7 @@ impl Reader<'_> {
             {
                 let most = *range.end();
                 let taken = row.set_number(draft, range, *zero, *set, most);
-                self.note_no_effect(
+                self.warn_no_effect(
                     entry.position,
                     &format!("{key} above {most}"),
                     "no line may be longer",
@@ -52,16 +52,19 @@ impl Reader<'_> {
                 row.set_number(draft, range, *zero, *set, *number)
             }
             (OptionKind::Integer(range, ..), other) => {
-                let expected = format!("a whole number, {}", shown_range(range));
+                let expected = format!("a whole number, {}", format_range(range));
                 return Err(wrong_type(key, &expected, other));
             }
             (OptionKind::Size(range, ..), other) => {
-                let expected = format!("a size such as 512k or 8MB, {}", shown_range(range));
+                let expected = format!("a size such as 512k or 8MB, {}", format_range(range));
                 return Err(wrong_type(key, &expected, other));
             }
             (OptionKind::Span(range, set), value) => {
                 let Some(span) = self.span(row, key, entry, value)? else {
-                    let expected = format!("a duration such as \"2m\", {}", shown_span(range));
+                    let expected = format!(
+                        "a duration such as \"2m\", {}",
+                        format_duration_range(range)
+                    );
                     return Err(wrong_type(key, &expected, value));
                 };
                 row.set_span(&mut self.draft, range, *set, span)
@@ -74,15 +77,15 @@ impl Reader<'_> {
             (OptionKind::Address(ports, set), value) => {
                 let (host, port) = address(key, value)?;
                 if !ports.contains(&port) {
-                    let range = shown_range(ports);
+                    let range = format_range(ports);
                     return Err(format!("{key}: the port must be {range}, not {port}"));
                 }
                 set(draft, host, port).map_err(ValueError::from)
             }
             (OptionKind::Unsupported { takes_value: false }, Value::Boolean(false))
             | (OptionKind::Ignored(Expected::Integer), Value::Integer(0)) => Ok(()),
-            (OptionKind::Unsupported { .. }, value) => why_without_effect(row.name(), value)
-                .map(|why| self.note_no_effect(entry.position, key, why))
+            (OptionKind::Unsupported { .. }, value) => no_effect_reason(row.name(), value)
+                .map(|why| self.warn_no_effect(entry.position, key, why))
                 .ok_or(ValueError::Unsupported),
             (OptionKind::Replaced { .. }, Value::Boolean(false)) => Ok(()),
             (OptionKind::Replaced { .. }, Value::Text(text)) if text.is_empty() => Ok(()),
@@ -94,7 +97,7 @@ impl Reader<'_> {
                     | (Expected::Size, Value::Integer(_) | Value::Text(_))
                     | (Expected::Map, Value::Map(_))
                     | (Expected::Text, Value::Text(_)) => {
-                        self.note_no_effect(entry.position, key, row.help);
+                        self.warn_no_effect(entry.position, key, row.help);
                         return Ok(());
                     }
                     (Expected::Boolean, _) => "true or false",
@@ -125,7 +128,7 @@ impl Reader<'_> {
     }
 
     /// Reads a duration field of a block. On error, reports it and returns zero.
-    pub(super) fn part_span(&mut self, field: &Field<'_>) -> Duration {
+    pub(super) fn read_duration_field(&mut self, field: &Field<'_>) -> Duration {
         match self.span(field.row, field.key, field.entry, field.value()) {
             Ok(span) => span.unwrap_or_default(),
             Err(reason) => {

@@ -3,7 +3,7 @@
 //! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port, text};
-use super::{Field, Placed, Reader, tls};
+use super::{Field, Positioned, Reader, tls};
 use crate::config::console::Console;
 use crate::config::language::{Map, Value};
 use crate::config::shown;
@@ -26,7 +26,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "same_origin" => websocket.same_origin = part.switch(),
             "allowed_origins" => websocket.allowed_origins = origins(reader, &part),
             "compression" => websocket.compression = part.switch(),
-            "handshake_timeout" => websocket.handshake_timeout = reader.part_span(&part),
+            "handshake_timeout" => websocket.handshake_timeout = reader.read_duration_field(&part),
             "authorization" => {
                 (websocket.auth, websocket.auth_timeout) =
                     single_login(reader, &part, "websocket_authorization");
@@ -38,10 +38,10 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "token_cookie" => part.text().clone_into(&mut websocket.cookies.token),
             "headers" => websocket.headers = headers(reader, part.map()),
             "ping_interval" => {
-                let interval = reader.part_span(&part);
+                let interval = reader.read_duration_field(&part);
                 websocket.ping_interval = Some(interval).filter(|interval| !interval.is_zero());
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     // As in nats-server, the TLS timeout defaults to the whole handshake timeout.
@@ -50,7 +50,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         tls.timeout = whole;
     }
     if websocket.port.is_none() {
-        reader.note_no_effect(field.position(), field.key, "it has no port");
+        reader.warn_no_effect(field.position(), field.key, "it has no port");
     }
     if websocket.port.is_some() && websocket.tls.is_none() && !websocket.no_tls {
         reader.fault(field.position(), "websocket requires TLS configuration");
@@ -75,7 +75,7 @@ pub(super) fn gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "tls" => gateway.tls = Some(tls::read(reader, &part)),
             "no_tls" => no_tls = part.switch(),
             "allowed_origins" => gateway.allowed_origins = origins(reader, &part),
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     if gateway.tls.is_none() && !no_tls {
@@ -101,7 +101,7 @@ pub(super) fn console<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
                     "listen" => address = Some(listen(reader, &part)),
                     "tls" => console.tls = Some(tls::read(reader, &part)),
                     "allowed_origins" => console.allowed_origins = origins(reader, &part),
-                    _ => part.misshapen(),
+                    _ => part.unreachable_type(),
                 }
             }
             address
@@ -118,7 +118,7 @@ pub(super) fn console<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 
 fn origins<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Origin> {
     let mut origins = Vec::new();
-    for Placed { position, value } in reader.texts(field) {
+    for Positioned { position, value } in reader.texts(field) {
         match Origin::parse(value) {
             Ok(origin) => origins.push(origin),
             Err(why) => {
@@ -147,10 +147,10 @@ pub(super) fn single_login<'a>(
             "password" => password = Secret::new(part.text()),
             "token" => token = Secret::new(part.text()),
             "timeout" => {
-                let timeout = reader.part_span(&part);
+                let timeout = reader.read_duration_field(&part);
                 auth_timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
             }
-            _ => part.misshapen(),
+            _ => part.unreachable_type(),
         }
     }
     let auth = match (user.is_empty(), password.is_empty(), token.is_empty()) {
@@ -211,8 +211,8 @@ const RESERVED_HEADERS: &[&str] = &[
 
 impl Reader<'_> {
     /// Rejects a single user or token in the `websocket` block if the server also has a user list.
-    pub(super) fn settle_websocket(&mut self, has_users: bool) {
-        let Some(position) = self.place_of("websocket") else {
+    pub(super) fn validate_websocket_auth(&mut self, has_users: bool) {
+        let Some(position) = self.position_of_option("websocket") else {
             return;
         };
         let websocket = self.draft.options.websocket.as_ref();

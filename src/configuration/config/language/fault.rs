@@ -3,7 +3,7 @@
 //! *Control path.* Pure. Errors go to terminals and logs, so they must contain neither control
 //! characters nor secrets. [`quotable`](super::quotable) decides what an error may quote.
 
-use super::quotable::{Shown, hidden_at, shown_line, without_content};
+use super::quotable::{Shown, hidden_at, redact_quotations, shown_line};
 use super::value::Position;
 use std::fmt;
 use trunkline_base::visible::is_hidden;
@@ -11,14 +11,14 @@ use trunkline_base::visible::is_hidden;
 /// A configuration error. As in nats-server, the message starts with `file:line:column: reason`. It
 /// is followed by the source line and a caret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
-    pub place: Option<FaultPosition>,
+pub struct ConfigError {
+    pub place: Option<ErrorLocation>,
     pub reason: String,
 }
 
 /// The location of an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FaultPosition {
+pub struct ErrorLocation {
     pub file: String,
     pub line: u32,
     pub column: u32,
@@ -27,10 +27,10 @@ pub struct FaultPosition {
     indent: String,
 }
 
-impl Fault {
+impl ConfigError {
     /// An error without a position.
-    pub fn general(reason: impl Into<String>) -> Fault {
-        Fault {
+    pub fn general(reason: impl Into<String>) -> ConfigError {
+        ConfigError {
             place: None,
             reason: reason.into(),
         }
@@ -50,7 +50,7 @@ impl Fault {
         bytes: &[u8],
         position: Position,
         reason: impl Into<String>,
-    ) -> Fault {
+    ) -> ConfigError {
         let line = usize::try_from(position.line).unwrap_or(1).max(1) - 1;
         let Shown {
             visible,
@@ -64,7 +64,7 @@ impl Fault {
         let text = String::from_utf8_lossy(visible);
         let letters = text.trim_end_matches('\r').chars().skip(column - before);
         let shown = letters.take(before + SHOWN_AFTER_MAX).map(printable);
-        let mut shown = without_users(&shown.collect::<String>());
+        let mut shown = redact_url_credentials(&shown.collect::<String>());
         if is_cut {
             let spaces = shown.trim_end().len();
             shown.truncate(spaces);
@@ -73,7 +73,7 @@ impl Fault {
         let reason = reason.into();
         let reason = if hides {
             let hidden = hidden_at(bytes, line, visible.len());
-            without_content(&reason, &seen, &hidden)
+            redact_quotations(&reason, &seen, &hidden)
         } else {
             reason
         };
@@ -83,8 +83,8 @@ impl Fault {
             .take(before.min(shown.chars().count()))
             .map(|c| if c == '\t' { '\t' } else { ' ' })
             .collect();
-        Fault {
-            place: Some(FaultPosition {
+        ConfigError {
+            place: Some(ErrorLocation {
                 file: path.to_owned(),
                 line: position.line,
                 column: position.column,
@@ -92,7 +92,7 @@ impl Fault {
                 indent,
             }),
             // Truncate, because the reason may quote long names from the file.
-            reason: without_users(&reason)
+            reason: redact_url_credentials(&reason)
                 .chars()
                 .take(REASON_MAX)
                 .map(printable)
@@ -101,12 +101,12 @@ impl Fault {
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(place) = &self.place else {
             return f.write_str(&self.reason);
         };
-        let FaultPosition {
+        let ErrorLocation {
             file,
             line,
             column,
@@ -119,7 +119,7 @@ impl fmt::Display for Fault {
     }
 }
 
-impl std::error::Error for Fault {}
+impl std::error::Error for ConfigError {}
 
 fn printable(letter: char) -> char {
     if is_hidden(letter) && letter != '\t' {
@@ -131,7 +131,7 @@ fn printable(letter: char) -> char {
 
 /// Redacts the credentials of URLs in `text`. If a URL is cut off before its host, everything after
 /// the scheme is redacted.
-fn without_users(text: &str) -> String {
+fn redact_url_credentials(text: &str) -> String {
     let mut shown = String::new();
     let mut rest = text;
     while let Some(begin) = rest.find(SCHEME_END) {

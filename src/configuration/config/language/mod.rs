@@ -23,7 +23,7 @@ use std::fmt;
 
 pub use digest::digest;
 pub use encoding::as_utf8;
-pub use fault::{Fault, FaultPosition};
+pub use fault::{ConfigError, ErrorLocation};
 pub use parser::parse;
 pub use value::{List, Map, MapEntry, Position, Value};
 
@@ -76,9 +76,9 @@ impl Document {
     }
 
     /// Creates an error at `position`, with an excerpt of its line.
-    pub fn fault(&self, position: Position, reason: impl Into<String>) -> Fault {
+    pub fn fault(&self, position: Position, reason: impl Into<String>) -> ConfigError {
         let source = &self.sources[usize::from(position.source)];
-        Fault::at(&source.path, &source.bytes, position, reason)
+        ConfigError::at(&source.path, &source.bytes, position, reason)
     }
 }
 

@@ -237,7 +237,7 @@ impl Scan<'_> {
 
 /// Redacts quotations of the file from `reason`. It keeps parts that are in `seen`, punctuation,
 /// and names of variables in `hidden`. A long number counts as a quotation.
-pub(super) fn without_content(reason: &str, seen: &str, hidden: &str) -> String {
+pub(super) fn redact_quotations(reason: &str, seen: &str, hidden: &str) -> String {
     let mut told = String::with_capacity(reason.len());
     let mut rest = reason;
     while let Some(start) = rest.find(|one: char| is_quote(one) || one.is_ascii_digit()) {
@@ -304,7 +304,7 @@ fn quotation(text: &str) -> (&str, usize) {
 /// after a key that may hold a secret, only conventional uppercase names qualify.
 fn is_variable(name: &str, seen: &str) -> bool {
     let seen = seen.to_lowercase();
-    let is_secret = SOUNDS_SECRET.iter().any(|word| seen.contains(word));
+    let is_secret = SECRET_KEY_HINTS.iter().any(|word| seen.contains(word));
     let is_usual = |byte: u8| match byte {
         b'_' | b'0'..=b'9' | b'A'..=b'Z' => true,
         b'a'..=b'z' => !is_secret,
@@ -313,7 +313,7 @@ fn is_variable(name: &str, seen: &str) -> bool {
     !name.is_empty() && name.bytes().all(is_usual)
 }
 
-const SOUNDS_SECRET: &[&str] = &[
+const SECRET_KEY_HINTS: &[&str] = &[
     "pas", "psw", "pwd", "pw", "tok", "seed", "secret", "cred", "key",
 ];
 /// Maximum number of digits in a number that is left unredacted. Our own messages contain only
@@ -390,7 +390,7 @@ mod tests {
         let line = b"EDGE_PW = hunter2, $TOKEN, $tok, \"ot her\": 1";
         let Shown { visible, seen, .. } = shown_line(line, 0);
         let hidden = hidden_at(line, 0, visible.len());
-        let told = |reason| without_content(reason, &seen, &hidden);
+        let told = |reason| redact_quotations(reason, &seen, &hidden);
         for (reason, expected) in [
             (
                 "unknown field \"EDGE_PW\"; did you mean \"port\"?",

@@ -28,7 +28,7 @@ impl Given {
         self
     }
 
-    fn parse(&self) -> Result<Document, Fault> {
+    fn parse(&self) -> Result<Document, ConfigError> {
         parse("a.conf", self)
     }
 
@@ -217,7 +217,7 @@ fn the_innermost_definition_of_a_variable_wins() {
         .root
         .in_order()
         .iter()
-        .map(|(_, entry)| entry.is_referred_to())
+        .map(|(_, entry)| entry.is_referenced())
         .collect();
     assert_eq!(referred, [true, false, false]);
 }

@@ -58,7 +58,7 @@ pub struct MapEntry {
     /// The entry's index in source order, across the whole document.
     pub(super) order: usize,
     /// Whether a `$NAME` refers to this entry. Such a key need not be an option.
-    pub(super) is_referred_to: Cell<bool>,
+    pub(super) is_referenced: Cell<bool>,
 }
 
 impl Map {
@@ -80,8 +80,8 @@ impl Map {
 
 impl MapEntry {
     /// Whether a `$NAME` refers to this entry.
-    pub fn is_referred_to(&self) -> bool {
-        self.is_referred_to.get()
+    pub fn is_referenced(&self) -> bool {
+        self.is_referenced.get()
     }
 }
 

@@ -34,7 +34,7 @@ fn request(flags: &[&str]) -> FileRequest {
 }
 
 fn options(text: &str, known: &[Account]) -> Options {
-    let configured = request(&[]).configure_again(&Text(text), known);
+    let configured = request(&[]).reconfigure(&Text(text), known);
     configured.expect("a valid file").options
 }
 

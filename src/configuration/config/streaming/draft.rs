@@ -21,8 +21,8 @@ pub(in crate::config) struct StreamingDraft {
     pub is_on: bool,
     /// The settings so far. `finish` fills in the account, the directory and the channel limits.
     pub settings: Streaming,
-    pub limits: WrittenLimits,
-    pub channels: Vec<(String, WrittenLimits)>,
+    pub limits: ConfiguredLimits,
+    pub channels: Vec<(String, ConfiguredLimits)>,
     pub account: Option<String>,
     pub user: Option<String>,
     pub directory: Option<PathBuf>,
@@ -37,7 +37,7 @@ pub(in crate::config) struct StreamingDraft {
 
 /// Channel limits as configured. A limit that is `None` is inherited.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::config) struct WrittenLimits {
+pub(in crate::config) struct ConfiguredLimits {
     pub max_subscriptions: Option<u64>,
     pub max_msgs: Option<u64>,
     pub max_bytes: Option<u64>,
@@ -45,7 +45,7 @@ pub(in crate::config) struct WrittenLimits {
     pub max_inactivity: Option<Duration>,
 }
 
-impl WrittenLimits {
+impl ConfiguredLimits {
     fn or(self, wider: ChannelLimits) -> ChannelLimits {
         ChannelLimits {
             max_subscriptions: self.max_subscriptions.unwrap_or(wider.max_subscriptions),
@@ -92,7 +92,7 @@ impl StreamingDraft {
             let own = format!("streaming-{}-{port}", self.settings.cluster_id);
             jetstream.store_dir = Some(jetstream.directory().join(own));
         }
-        self.lend_key(&mut jetstream.keys);
+        self.share_key_with(&mut jetstream.keys);
         match (self.own_key(), &jetstream.keys.key) {
             (_, None) if self.encrypts || self.key.is_some() => Err(format!(
                 "streaming: encryption needs a key: set {KEY_VARIABLE}, or encryption_key"
@@ -105,7 +105,7 @@ impl StreamingDraft {
     }
 
     /// Copies the streaming key into `keys`, unless that already has one.
-    pub(in crate::config) fn lend_key(&self, keys: &mut StoreKeys) {
+    pub(in crate::config) fn share_key_with(&self, keys: &mut StoreKeys) {
         if let (Some(own), None) = (self.own_key(), &keys.key) {
             keys.key = Some(own.to_owned());
             keys.cipher = self.cipher.unwrap_or(keys.cipher);
@@ -182,7 +182,7 @@ impl StreamingDraft {
 /// Sorts the patterns from widest to narrowest. Each inherits its unset limits from the narrowest
 /// pattern that covers it.
 fn inherit(
-    mut written: Vec<(String, WrittenLimits)>,
+    mut written: Vec<(String, ConfiguredLimits)>,
     global: ChannelLimits,
 ) -> Vec<(String, ChannelLimits)> {
     written.sort_cold_by(|(one, _), (other, _)| {

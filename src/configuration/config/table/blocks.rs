@@ -4,109 +4,111 @@
 //! field has several keys, parsers and documentation use the first.
 
 use super::refused::{ignored, key, switch};
-use super::row::{Effect, Expected, Group, OptionKind, Reload, Row, Seconds, Shape, Sort, of_kind};
+use super::row::{
+    Effect, Expected, Group, OptionKind, Reload, Row, Seconds, Shape, ValueType, of_kind,
+};
 use std::time::Duration;
 
 pub(super) const TEXT: Shape = Shape {
-    sorts: &[Sort::Text],
+    sorts: &[ValueType::Text],
     shown: "a text",
 };
 pub(super) const MAP: Shape = Shape {
-    sorts: &[Sort::Map],
+    sorts: &[ValueType::Map],
     shown: "a map",
 };
 pub(super) const LIST: Shape = Shape {
-    sorts: &[Sort::List],
+    sorts: &[ValueType::List],
     shown: "a list",
 };
 pub(super) const LIST_OR_MAP: Shape = Shape {
-    sorts: &[Sort::List, Sort::Map],
+    sorts: &[ValueType::List, ValueType::Map],
     shown: "a map or a list of names",
 };
 pub(super) const SWITCH_TEXT_OR_MAP: Shape = Shape {
-    sorts: &[Sort::Boolean, Sort::Text, Sort::Map],
+    sorts: &[ValueType::Boolean, ValueType::Text, ValueType::Map],
     shown: "enabled, disabled or a map",
 };
 const TEXT_OR_INTEGER: Shape = Shape {
-    sorts: &[Sort::Text, Sort::Integer],
+    sorts: &[ValueType::Text, ValueType::Integer],
     shown: "a name or a number",
 };
 const SWITCH: Shape = Shape {
-    sorts: &[Sort::Boolean],
+    sorts: &[ValueType::Boolean],
     shown: "true or false",
 };
 const INTEGER: Shape = Shape {
-    sorts: &[Sort::Integer],
+    sorts: &[ValueType::Integer],
     shown: "a whole number",
 };
 const ADDRESS: Shape = Shape {
-    sorts: &[Sort::Text, Sort::Integer],
+    sorts: &[ValueType::Text, ValueType::Integer],
     shown: "a port or host:port",
 };
 pub(super) const ADDRESS_OR_MAP: Shape = Shape {
-    sorts: &[Sort::Text, Sort::Integer, Sort::Map],
+    sorts: &[ValueType::Text, ValueType::Integer, ValueType::Map],
     shown: "a port, host:port or a map",
 };
 const SIZE: Shape = Shape {
-    sorts: &[Sort::Integer],
+    sorts: &[ValueType::Integer],
     shown: "a size such as 512k or 8MB",
 };
 const SIZE_OR_TEXT: Shape = Shape {
-    sorts: &[Sort::Integer, Sort::Text],
+    sorts: &[ValueType::Integer, ValueType::Text],
     shown: "a size such as 512k or 8MB",
 };
 const DURATION: Shape = Shape {
-    sorts: &[Sort::Text, Sort::Integer],
+    sorts: &[ValueType::Text, ValueType::Integer],
     shown: "a duration such as \"2m\"",
 };
 const DURATION_OR_ALWAYS: Shape = Shape {
-    sorts: &[Sort::Text, Sort::Integer],
+    sorts: &[ValueType::Text, ValueType::Integer],
     shown: "always, or a duration such as \"2m\"",
 };
 pub(super) const TEXTS: Shape = Shape {
-    sorts: &[Sort::Text, Sort::List],
+    sorts: &[ValueType::Text, ValueType::List],
     shown: "a text or a list of texts",
 };
 const SUBJECTS: Shape = Shape {
-    sorts: &[Sort::Text, Sort::List],
+    sorts: &[ValueType::Text, ValueType::List],
     shown: "a subject or a list of subjects",
 };
 const RULES: Shape = Shape {
-    sorts: &[Sort::Text, Sort::List, Sort::Map],
+    sorts: &[ValueType::Text, ValueType::List, ValueType::Map],
     shown: "a subject, a list of subjects, or a map with allow and deny",
 };
 const SWITCH_OR_SUBJECTS: Shape = Shape {
-    sorts: &[Sort::Boolean, Sort::Text, Sort::List],
+    sorts: &[ValueType::Boolean, ValueType::Text, ValueType::List],
     shown: "true, false, a subject or a list of subjects",
 };
 const SWITCH_OR_MAP: Shape = Shape {
-    sorts: &[Sort::Boolean, Sort::Map],
+    sorts: &[ValueType::Boolean, ValueType::Map],
     shown: "true, false or a map",
 };
 const SUBJECT_OR_MAP: Shape = Shape {
-    sorts: &[Sort::Text, Sort::Map],
+    sorts: &[ValueType::Text, ValueType::Map],
     shown: "a subject or a map",
 };
 pub(super) const TEXT_OR_MAP: Shape = Shape {
-    sorts: &[Sort::Text, Sort::Map],
+    sorts: &[ValueType::Text, ValueType::Map],
     shown: "a text or a map",
 };
 const PERCENT: Shape = Shape {
-    sorts: &[Sort::Integer, Sort::Text],
+    sorts: &[ValueType::Integer, ValueType::Text],
     shown: "a number of 1 to 100, or a percentage in quotes",
 };
 
 const PERCENT_OR_NONE: Shape = Shape {
-    sorts: &[Sort::Integer, Sort::Text],
+    sorts: &[ValueType::Integer, ValueType::Text],
     shown: "a number of 0 to 100, or a percentage in quotes",
 };
 
 const MODE_OR_MAP: Shape = Shape {
-    sorts: &[Sort::Boolean, Sort::Text, Sort::Map],
+    sorts: &[ValueType::Boolean, ValueType::Text, ValueType::Map],
     shown: "a mode, true, false or a map",
 };
 const SECONDS: Shape = Shape {
-    sorts: &[Sort::Integer, Sort::Float, Sort::Text],
+    sorts: &[ValueType::Integer, ValueType::Float, ValueType::Text],
     shown: "a duration such as \"2s\", or seconds",
 };
 /// The warning catches `2m` without quotes, which is the number two million.
@@ -114,7 +116,7 @@ const SILENCE: Seconds = Seconds::Plain {
     unwarned_max: Duration::from_secs(3600),
 };
 const SWITCH_OR_TEXT: Shape = Shape {
-    sorts: &[Sort::Boolean, Sort::Text],
+    sorts: &[ValueType::Boolean, ValueType::Text],
     shown: "true, false, auto or a duration in quotes",
 };
 

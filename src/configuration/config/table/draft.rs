@@ -50,7 +50,7 @@ pub(in crate::config) struct TlsFlags {
 }
 
 impl Draft {
-    pub(in crate::config) fn turn_jetstream(&mut self, on: bool) {
+    pub(in crate::config) fn set_jetstream_enabled(&mut self, on: bool) {
         self.jetstream_on = on;
         self.streaming.asked_jetstream = Some(on);
     }

@@ -55,13 +55,13 @@ use trunkline_base::limits::{SHARDS_MAX, SUBJECT_BYTES_MAX};
 
 pub use draft::Draft;
 pub use row::{
-    Effect, Expected, Group, OptionKind, Reload, Request, Row, Seconds, Shape, Sort, ValueError,
-    Zero, parse_switch,
+    Effect, Expected, Group, OptionKind, Reload, Request, Row, Seconds, Shape, ValueError,
+    ValueType, Zero, parse_go_bool,
 };
 pub use search::{find_flag, find_key, is_section, may_be_quoted, rows};
 
 pub(super) use draft::TlsFlags;
-pub(super) use row::{shown_range, shown_span};
+pub(super) use row::{format_duration_range, format_range};
 pub(super) use streaming::STREAMING;
 
 options! {
@@ -317,7 +317,7 @@ draft.options.trace_headers = on;
     }
 
     Jetstream {
-        _ = switch(|draft, on| { draft.turn_jetstream(on); Ok(()) }) {
+        _ = switch(|draft, on| { draft.set_jetstream_enabled(on); Ok(()) }) {
             help: "Enable JetStream functionality",
             flags: &["js", "jetstream"],
         }
@@ -578,7 +578,7 @@ draft.options.trace_headers = on;
             help: "Maximum concurrent clients; 0 and -1 reject all",
             flags: &["max_connections"], operand: "<number>", keys: &["max_connections", "max_conn"], default: "65536",
             reload: Applied("MaxConn"),
-            shown: Some(|options| options.shown_max_connections().to_string()),
+            shown: Some(|options| options.reported_max_connections().to_string()),
         }
         // Excludes the payload.
         max_control_line: u32 = size(1..=CONTROL_LINE_MAX, Zero::Default) {

@@ -71,14 +71,14 @@ pub(super) type Stored = Result<(), &'static str>;
 /// The value types that a block or field accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
-    pub sorts: &'static [Sort],
+    pub sorts: &'static [ValueType],
     /// A description for error messages, which follows "must be".
     pub shown: &'static str,
 }
 
 /// A value type of the configuration language.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sort {
+pub enum ValueType {
     Text,
     Boolean,
     Integer,
@@ -196,31 +196,31 @@ impl Row {
         match &self.kind {
             OptionKind::Text(set) => Ok(set(draft, text)?),
             OptionKind::Switch(set) => {
-                let on = parse_switch(text).ok_or(ValueError::NotABoolean)?;
+                let on = parse_go_bool(text).ok_or(ValueError::NotABoolean)?;
                 Ok(set(draft, on)?)
             }
             OptionKind::Integer(range, zero, set) => match text.parse() {
                 Ok(value) => self.set_number(draft, range, *zero, *set, value),
-                Err(_) => invalid(format!("expected a whole number, {}", shown_range(range))),
+                Err(_) => invalid(format!("expected a whole number, {}", format_range(range))),
             },
             OptionKind::Size(range, zero, set) => match parse_size(text) {
                 Some(value) => self.set_number(draft, range, *zero, *set, value),
                 None => invalid(format!(
                     "expected a size such as 512k or 8MB, {}",
-                    shown_range(range)
+                    format_range(range)
                 )),
             },
             OptionKind::Span(range, set) => match parse_duration(text) {
                 Some(value) => self.set_span(draft, range, *set, value),
                 None => invalid(format!(
                     "expected a duration such as 2m, 1h30m or 500ms, {}",
-                    shown_span(range)
+                    format_duration_range(range)
                 )),
             },
             OptionKind::Request(_) => Ok(()),
             OptionKind::Unsupported { .. } => Err(ValueError::Unsupported),
             OptionKind::Replaced { takes_value: true } if text.is_empty() => Ok(()),
-            OptionKind::Replaced { takes_value: false } if parse_switch(text) == Some(false) => {
+            OptionKind::Replaced { takes_value: false } if parse_go_bool(text) == Some(false) => {
                 Ok(())
             }
             OptionKind::Replaced { .. } => Err(ValueError::Replaced(self.help)),
@@ -246,7 +246,7 @@ impl Row {
             return self.set(draft, self.default);
         }
         if !range.contains(&value) {
-            let reason = format!("must be {}", shown_range(range));
+            let reason = format!("must be {}", format_range(range));
             return Err(ValueError::Invalid(reason));
         }
         Ok(set(draft, value)?)
@@ -274,7 +274,7 @@ impl Row {
         // Round up, because a shard's clock has millisecond resolution.
         let value = value.max(MILLISECOND);
         if !range.contains(&value) {
-            let reason = format!("must be {}", shown_span(range));
+            let reason = format!("must be {}", format_duration_range(range));
             return Err(ValueError::Invalid(reason));
         }
         Ok(set(draft, value)?)
@@ -369,7 +369,7 @@ pub(super) fn not_supported(field: &str, old: &str, new: &str) -> String {
 }
 
 /// Go's `strconv.ParseBool`.
-pub fn parse_switch(text: &str) -> Option<bool> {
+pub fn parse_go_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -377,14 +377,14 @@ pub fn parse_switch(text: &str) -> Option<bool> {
     }
 }
 
-pub(in crate::config) fn shown_range(range: &RangeInclusive<i64>) -> String {
+pub(in crate::config) fn format_range(range: &RangeInclusive<i64>) -> String {
     match *range.end() {
         i64::MAX => format!("at least {}", range.start()),
         end => format!("{} to {end}", range.start()),
     }
 }
 
-pub(in crate::config) fn shown_span(range: &RangeInclusive<Duration>) -> String {
+pub(in crate::config) fn format_duration_range(range: &RangeInclusive<Duration>) -> String {
     let start = GoDuration(*range.start());
     let end = GoDuration(*range.end());
     format!("{start} to {end}")

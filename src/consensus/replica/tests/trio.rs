@@ -58,7 +58,7 @@ impl<O: Owner> Trio<O> {
             let members = Members(founder.into_iter().collect());
             let mut group = Group::new(identity, me, members, None, seed ^ me.0);
             if is_founder {
-                group.begin_alone(Now::ZERO);
+                group.campaign_as_sole_voter(Now::ZERO);
             }
             Node {
                 owner,
@@ -91,7 +91,7 @@ impl<O: Owner> Trio<O> {
                 };
                 node.known_peers.servers.insert(peer, presence);
             }
-            node.replica.group.look_around(self.now);
+            node.replica.group.handle_peers_changed(self.now);
         }
     }
 

@@ -21,7 +21,7 @@ use super::outcome::Outcome;
 use super::rebalancing::Rebalancing;
 use super::round::RoundContext;
 use super::statuses::ReplicaStatuses;
-use crate::catalog::Draft;
+use crate::catalog::CatalogChangeSet;
 use crate::definitions;
 use crate::hosts::free_ordinal;
 use crate::setup::Network;
@@ -31,7 +31,7 @@ use trunkline_api::history::{Action, Event, changed_fields, initial_fields};
 use trunkline_api::json::{self, Time};
 use trunkline_api::patterns::Comparison;
 use trunkline_base::budget::Meter;
-use trunkline_configuration::config::mqtt::further_store_of;
+use trunkline_configuration::config::mqtt::extra_store_index;
 use trunkline_jetstream::api::{self, Call, Kind, Success, needs_higher_level};
 use trunkline_jetstream::catalog::{read, read_new, reservation};
 use trunkline_jetstream::cluster::DELETED_MARK;
@@ -54,7 +54,7 @@ impl Decider<'_> {
     pub(super) fn decide(
         &mut self,
         asked: &ClientRequest,
-        draft: &mut Draft,
+        draft: &mut CatalogChangeSet,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
         if needs_higher_level(&asked.headers.0) {
@@ -92,7 +92,8 @@ impl Decider<'_> {
         }
         match call.kind {
             Kind::StreamCreate | Kind::Restore
-                if further_store_of(call.stream).is_some() && !self.round.can_spread_sessions() =>
+                if extra_store_index(call.stream).is_some()
+                    && !self.round.can_spread_sessions() =>
             {
                 Err(errors::REQUIRED_API_LEVEL)
             }
@@ -149,7 +150,12 @@ impl Decider<'_> {
     }
 
     /// Marks a consumer as deleted, if no server of its stream is up to delete it.
-    fn delete_consumer(&self, stream: &Assignment, call: &Call<'_>, draft: &mut Draft) -> Outcome {
+    fn delete_consumer(
+        &self,
+        stream: &Assignment,
+        call: &Call<'_>,
+        draft: &mut CatalogChangeSet,
+    ) -> Outcome {
         let is_up = |peer| self.round.context.known_peers.is_up(peer);
         let definition = definitions::get(&self.round.catalog.log, stream.number, call.consumer);
         match definition.filter(|it| !it.starts_with(DELETED_MARK)) {
@@ -201,7 +207,7 @@ impl Decider<'_> {
         asked: &ClientRequest,
         request: &Request<'_>,
         limits: &AccountLimits,
-        draft: &mut Draft,
+        draft: &mut CatalogChangeSet,
     ) -> Result<Outcome, ApiError> {
         let config = read_new(request, &self.round.context.setup.server)?;
         let tier = limits
@@ -270,7 +276,7 @@ impl Decider<'_> {
         asked: &ClientRequest,
         request: &Request<'_>,
         limits: &AccountLimits,
-        draft: &mut Draft,
+        draft: &mut CatalogChangeSet,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
         let config: StreamConfig = read(request.body, &self.round.context.setup.server)?;

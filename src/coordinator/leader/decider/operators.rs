@@ -2,7 +2,7 @@
 //! path.*
 
 use super::Decider;
-use crate::catalog::{Draft, ServerRecord};
+use crate::catalog::{CatalogChangeSet, ServerRecord};
 use crate::leader::outcome::Outcome;
 use crate::leader::rebalancing::RebalanceRequest;
 use crate::operator_request::{OperatorRequest, Purged, ServerRequest};
@@ -21,7 +21,7 @@ impl Decider<'_> {
     pub(super) fn decide_for_operator(
         &mut self,
         asked: &ClientRequest,
-        draft: &mut Draft,
+        draft: &mut CatalogChangeSet,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
         let request = OperatorRequest::of(&asked.subject)
@@ -112,7 +112,7 @@ impl Decider<'_> {
         &mut self,
         body: &[u8],
         is_removed: bool,
-        draft: &mut Draft,
+        draft: &mut CatalogChangeSet,
     ) -> Result<(), ApiError> {
         if json::is_empty(body) {
             return Err(errors::BAD_REQUEST);

@@ -1,7 +1,7 @@
 //! Decides an account's requests about the peers of one of its streams. *Control path.*
 
 use super::Decider;
-use crate::catalog::Draft;
+use crate::catalog::CatalogChangeSet;
 use crate::leader::outcome::Outcome;
 use crate::setup::Network;
 use serde::Deserialize;
@@ -24,7 +24,7 @@ impl Decider<'_> {
         &self,
         stream: Result<&Assignment, ApiError>,
         request: &Request<'_>,
-        draft: &mut Draft,
+        draft: &mut CatalogChangeSet,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
         let answer = request.call.answer;

@@ -3,8 +3,8 @@
 //!
 //! Without the cache of matching subjects, `stream-filtered` uses 26 % more CPU time.
 
-use super::{Cursor, Lasts};
-use trunkline_log::{Log, Sequence, Stored, Verdicts};
+use super::{Cursor, LastPerSubjectList};
+use trunkline_log::{Log, MatchCache, Sequence, Stored};
 
 /// A consumer with wildcard filters caches which subjects match once it lags by this many
 /// sequences.
@@ -16,7 +16,7 @@ const FAR_BEHIND: u64 = 1024;
 pub(in crate::consumer) struct Ahead<'a> {
     stored: trunkline_log::Cursor<'a>,
     /// The last-per-subject list, and the index of its next entry.
-    lasts: Option<(&'a Lasts, usize)>,
+    lasts: Option<(&'a LastPerSubjectList, usize)>,
 }
 
 impl Cursor {
@@ -43,7 +43,7 @@ impl Cursor {
         let end = log.next_sequence();
         let is_far_behind = end.saturating_sub(self.next) >= FAR_BEHIND;
         let are_useful = is_far_behind && self.filter.literal().is_none();
-        self.verdicts = are_useful.then(|| Verdicts::before(end));
+        self.verdicts = are_useful.then(|| MatchCache::before(end));
     }
 
     /// Advances past the next `count` messages, the last of which is `last`.

@@ -14,7 +14,7 @@ pub(super) use ahead::Ahead;
 use super::Rest;
 use super::config::DeliverPolicy;
 use trunkline_log::EARLY_SEQUENCES_MAX;
-use trunkline_log::{Count, Filter, Found, Leading, Listing, Log, Sequence, SubjectId, Verdicts};
+use trunkline_log::{Count, Filter, Found, Leading, Listing, Log, MatchCache, Sequence, SubjectId};
 
 #[derive(Debug)]
 pub(super) struct Cursor {
@@ -25,9 +25,9 @@ pub(super) struct Cursor {
     /// The number of matching messages at or after `next`, excluding those in `lasts`.
     left: u64,
     /// The last-per-subject messages that are still to be delivered.
-    lasts: Option<Box<Lasts>>,
+    lasts: Option<Box<LastPerSubjectList>>,
     /// Caches which subjects match, while the cursor lags far behind.
-    verdicts: Option<Box<Verdicts>>,
+    verdicts: Option<Box<MatchCache>>,
 }
 
 /// The preparation that remains before the first delivery.
@@ -46,7 +46,7 @@ enum Work {
 
 /// The last message of each subject, in ascending order.
 #[derive(Debug, Default)]
-struct Lasts {
+struct LastPerSubjectList {
     /// A removed message keeps its slot.
     sequences: Vec<Sequence>,
     /// For each entry of `sequences`, whether the message was removed.
@@ -107,7 +107,7 @@ impl Cursor {
         };
         let mut cursor = Cursor::at(filter, next.max(state.first));
         if let Work::Subjects { .. } = work {
-            cursor.lasts = Some(Lasts::before(end));
+            cursor.lasts = Some(LastPerSubjectList::before(end));
         }
         if !matches!(work, Work::Done) {
             cursor.work = work;
@@ -132,7 +132,7 @@ impl Cursor {
     pub(super) fn among_lasts(filter: Filter, next: Sequence, lasts_end: Sequence) -> Cursor {
         let mut cursor = Cursor::at(filter, next);
         if next < lasts_end {
-            cursor.lasts = Some(Lasts::before(lasts_end));
+            cursor.lasts = Some(LastPerSubjectList::before(lasts_end));
             cursor.work = Work::Subjects {
                 at: Listing::default(),
                 only_last: false,
@@ -147,7 +147,7 @@ impl Cursor {
         let lasts = self.lasts.as_ref().map_or(0, |lasts| {
             lasts.sequences.len().max(lasts.len_max) * (size_of::<Sequence>() + 1)
         });
-        lasts + self.verdicts.as_deref().map_or(0, Verdicts::bytes)
+        lasts + self.verdicts.as_deref().map_or(0, MatchCache::bytes)
     }
 
     pub(super) fn filter(&self) -> &Filter {
@@ -365,11 +365,11 @@ impl Cursor {
     }
 }
 
-impl Lasts {
-    fn before(end: Sequence) -> Box<Lasts> {
-        Box::new(Lasts {
+impl LastPerSubjectList {
+    fn before(end: Sequence) -> Box<LastPerSubjectList> {
+        Box::new(LastPerSubjectList {
             end,
-            ..Lasts::default()
+            ..LastPerSubjectList::default()
         })
     }
 

@@ -17,7 +17,7 @@ pub(super) use queue::{Cause, DeadLetters};
 use super::config::dead_letter_subject;
 use super::pending::{Wait, nanos};
 use super::progress::Worker;
-use super::{Action, Consumer, Event, Output, Rest, say};
+use super::{Action, Consumer, Event, Output, Rest, push_output};
 use crate::consumer::progress::Ending;
 use queue::HOLD;
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub struct DeadLetter {
 
 impl Consumer {
     /// Returns why dead letters are not being stored, if they are failing.
-    pub fn dead_letter_refusal(&self) -> Option<&LetterFailure> {
+    pub fn dead_letter_failure(&self) -> Option<&LetterFailure> {
         self.dead_letters.as_ref()?.refusal()
     }
 
@@ -59,7 +59,7 @@ impl Consumer {
 
     /// Turns a pending message into a dead letter, or renews its hold if it already is one. Returns
     /// `false` if the consumer has no dead-letter subject, or the message is not pending.
-    pub(super) fn make_dead(
+    pub(super) fn make_dead_letter(
         &mut self,
         sequence: Sequence,
         cause: Cause,
@@ -90,7 +90,7 @@ impl Consumer {
                 sequence,
                 deliveries,
             };
-            say(outputs, Action::Event(event));
+            push_output(outputs, Action::Event(event));
         }
         self.progress.delay(sequence, now.after(hold), now);
         true
@@ -107,7 +107,7 @@ impl Consumer {
         let Some(mut letters) = self.dead_letters.take() else {
             return Rest::Idle;
         };
-        letters.take_back_overdue(now);
+        letters.requeue_overdue(now);
         let slice = log.slice();
         let mut rest = Rest::Idle;
         while let Some(sequence) = letters.next_unsent() {
@@ -125,15 +125,15 @@ impl Consumer {
                     let bytes = letter.headers.len() + letter.payload.len();
                     log.meter.count(bytes / price::COPIED);
                     letters.note_sent(bytes, now);
-                    say(outputs, Action::DeadLetter(Box::new(letter)));
+                    push_output(outputs, Action::DeadLetter(Box::new(letter)));
                 }
                 // Without a dead letter, the message ends in the usual way.
                 Ok(None) => match letters.drop_next() {
                     Some(Cause::Terminated(_, reply)) => {
-                        self.let_go(sequence, Ending::Terminated, &reply, now, outputs)
+                        self.settle_dead_letter(sequence, Ending::Terminated, &reply, now, outputs)
                     }
                     Some(Cause::MaxDeliver) => {
-                        self.give_up_without_letter(sequence, now);
+                        self.give_up_without_dead_letter(sequence, now);
                     }
                     None => {}
                 },
@@ -167,15 +167,17 @@ impl Consumer {
         }
         match letters.note_stored(sequence) {
             Some(Cause::Terminated(_, reply)) => {
-                self.let_go(sequence, Ending::Terminated, &reply, now, outputs)
+                self.settle_dead_letter(sequence, Ending::Terminated, &reply, now, outputs)
             }
-            Some(Cause::MaxDeliver) => self.let_go(sequence, Ending::GivenUp, b"", now, outputs),
+            Some(Cause::MaxDeliver) => {
+                self.settle_dead_letter(sequence, Ending::GivenUp, b"", now, outputs)
+            }
             None => {}
         }
     }
 
     /// Settles a dead-lettered message, and confirms the ack that terminated it.
-    fn let_go(
+    fn settle_dead_letter(
         &mut self,
         sequence: Sequence,
         ending: Ending,
@@ -187,7 +189,7 @@ impl Consumer {
         if settled.is_some() {
             self.release(sequence, sequence, outputs);
         }
-        self.progress.answer_when_durable(reply, now);
+        self.progress.confirm_when_durable(reply, now);
     }
 
     /// Builds the dead letter for a message. Returns `None` if the message is settled or removed,

@@ -10,7 +10,7 @@ const AGAIN_AFTER: Duration = Duration::from_secs(2);
 /// The assumed speed of a slow link. Large dead letters may still be in transit on such a link, and
 /// retries would saturate it. The retry interval therefore doubles with each timeout, up to the
 /// time that the letters in flight take at this speed.
-const SLOW_BYTES_A_SECOND: usize = 16 << 10;
+const SLOW_BYTES_PER_SECOND: usize = 16 << 10;
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(64);
 /// The redelivery delay of a dead letter's pending message. It is renewed until the letter is
 /// stored, so it only matters after a crash or a leader change.
@@ -110,7 +110,7 @@ impl DeadLetters {
 
     /// Records a timeout. Letters that were sent in a row time out in a row, which counts as one
     /// round: the retry interval doubles again only after it has elapsed.
-    fn note_silence(&mut self, now: Now) {
+    fn record_timeout(&mut self, now: Now) {
         if self.round_ends_at <= now {
             self.silences = self.silences.saturating_add(1);
             self.round_ends_at = now.after(self.doubled_wait());
@@ -120,7 +120,7 @@ impl DeadLetters {
     /// Marks the next unsent letter as in flight.
     pub(super) fn note_sent(&mut self, bytes: usize, now: Now) {
         let sequence = self.unsent.pop_front().expect("a letter is next");
-        let on_slow_link = (self.out_bytes() + bytes) / SLOW_BYTES_A_SECOND;
+        let on_slow_link = (self.out_bytes() + bytes) / SLOW_BYTES_PER_SECOND;
         let wait = Duration::from_secs(on_slow_link as u64).clamp(AGAIN_AFTER, self.doubled_wait());
         self.send_again_at(now.after(wait), sequence, bytes);
     }
@@ -169,9 +169,9 @@ impl DeadLetters {
     }
 
     /// Requeues the letters in flight that have timed out.
-    pub(super) fn take_back_overdue(&mut self, now: Now) {
+    pub(super) fn requeue_overdue(&mut self, now: Now) {
         if self.next_time() <= now {
-            self.note_silence(now);
+            self.record_timeout(now);
         }
         while self.next_time() <= now
             && let Some((_, sequence, _)) = self.out.pop_front()

@@ -91,7 +91,7 @@ struct Flight {
 
 /// The state of a new message's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum KeyLookup {
     NoKey,
     /// The key is not in use. Holds its hash.
     Free(u64),
@@ -201,47 +201,47 @@ impl Keys {
     }
 
     #[inline]
-    pub(super) fn look_up(&mut self, subject: &[u8]) -> Turn {
+    pub(super) fn look_up(&mut self, subject: &[u8]) -> KeyLookup {
         if self.rule.write_key(subject, &mut self.name) {
             self.find_name()
         } else {
-            Turn::NoKey
+            KeyLookup::NoKey
         }
     }
 
     /// Looks up the key of a stored message, which must be indexed.
-    pub(super) fn look_up_stored(&mut self, sequence: Sequence, log: &Log) -> Turn {
+    pub(super) fn look_up_stored(&mut self, sequence: Sequence, log: &Log) -> KeyLookup {
         match log.subject_of(sequence) {
             Some(subject) => self.look_up_subject(subject, log),
-            None => Turn::NoKey,
+            None => KeyLookup::NoKey,
         }
     }
 
     /// Looks up the key of a subject, and leaves the subject's name in `self.subject`.
-    fn look_up_subject(&mut self, subject: SubjectId, log: &Log) -> Turn {
+    fn look_up_subject(&mut self, subject: SubjectId, log: &Log) -> KeyLookup {
         log.subject_name(subject, &mut self.subject);
         (log.meter).count(price::IN_RUN + self.subject.len() / price::SUBJECT_BYTES);
         if self.rule.write_key(&self.subject, &mut self.name) {
             self.find_name()
         } else {
-            Turn::NoKey
+            KeyLookup::NoKey
         }
     }
 
     #[inline]
-    fn find_name(&self) -> Turn {
+    fn find_name(&self) -> KeyLookup {
         let hash = self.hasher.hash_bytes(&self.name);
         let is_it = |slot: u32| *self.entries[slot].name == *self.name;
-        (self.by_name.find(hash, is_it)).map_or(Turn::Free(hash), Turn::Busy)
+        (self.by_name.find(hash, is_it)).map_or(KeyLookup::Free(hash), KeyLookup::Busy)
     }
 
     /// Returns the slot of the key of the latest lookup, inserting the key if it is not in use.
     #[inline]
-    fn slot_of(&mut self, turn: Turn, now: Now) -> Option<u32> {
+    fn slot_of(&mut self, turn: KeyLookup, now: Now) -> Option<u32> {
         let hash = match turn {
-            Turn::NoKey => return None,
-            Turn::Busy(slot) => return Some(slot),
-            Turn::Free(hash) => hash,
+            KeyLookup::NoKey => return None,
+            KeyLookup::Busy(slot) => return Some(slot),
+            KeyLookup::Free(hash) => hash,
         };
         self.name_bytes += self.name.len();
         let slot = self.entries.insert(Key {
@@ -258,7 +258,7 @@ impl Keys {
 
     /// Records that the message of the latest lookup is now pending.
     #[inline]
-    pub(super) fn delivered(&mut self, turn: Turn, sequence: Sequence, now: Now) {
+    pub(super) fn delivered(&mut self, turn: KeyLookup, sequence: Sequence, now: Now) {
         if let Some(slot) = self.slot_of(turn, now) {
             self.hold(slot, sequence, now);
         }
@@ -328,7 +328,7 @@ impl Keys {
     /// Returns the key that defers a message, which must precede the cursor, match the filter and
     /// be indexed.
     pub(super) fn deferring(&mut self, sequence: Sequence, log: &Log) -> Option<u32> {
-        let Turn::Busy(slot) = self.look_up_stored(sequence, log) else {
+        let KeyLookup::Busy(slot) = self.look_up_stored(sequence, log) else {
             return None;
         };
         let backlog = self.entries[slot].backlog.as_ref();

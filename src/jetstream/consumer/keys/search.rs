@@ -5,7 +5,7 @@
 //! other backlogs that it passes, so keys that advance together share one pass.
 
 use super::backlog::Pass;
-use super::{Keys, Turn};
+use super::{KeyLookup, Keys};
 use crate::consumer::Rest;
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
@@ -255,7 +255,7 @@ impl Keys {
             let slot = match last {
                 Some((same, slot)) if same == id => slot,
                 _ => match self.look_up_subject(id, log) {
-                    Turn::Busy(slot) if filter.matches(&self.subject) => Some(slot),
+                    KeyLookup::Busy(slot) if filter.matches(&self.subject) => Some(slot),
                     _ => None,
                 },
             };

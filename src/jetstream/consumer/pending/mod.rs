@@ -15,9 +15,9 @@
 mod late;
 mod ring;
 
-use super::chain::{Chain, Linked, Links};
+use super::chain::{Linked, Links, SlabList};
 use late::Late;
-use ring::{Holds, Place, Ring};
+use ring::{Ring, RingEntry, RingEntryState};
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::time::Duration;
@@ -50,7 +50,7 @@ impl Unacked {
     /// Builds the entry for a fresh ring position. `is_noted` says whether its delivery is recorded
     /// in the log.
     #[inline]
-    fn fresh(place: &Place, is_noted: bool) -> Unacked {
+    fn fresh(place: &RingEntry, is_noted: bool) -> Unacked {
         Unacked {
             sequence: place.sequence,
             consumer_sequence: place.consumer_sequence,
@@ -111,19 +111,19 @@ pub(super) struct Pending {
     slots: KeyTable,
     hasher: Keyed,
     /// The entries that precede the ring, in stream order.
-    order: Chain<ORDER>,
+    order: SlabList<ORDER>,
     late: Late,
     /// The entries evicted from a crowded ring, oldest first. None is newer than a fresh message.
-    first_acks: Chain<TURN>,
+    first_acks: SlabList<TURN>,
     /// The entries awaiting an ack: one list per backoff step, oldest delivery first.
-    acks: Vec<Chain<TURN>>,
+    acks: Vec<SlabList<TURN>>,
     delays: BTreeSet<(Now, u32)>,
     /// The redelivery queue.
-    again: Chain<TURN>,
-    again_len: usize,
+    again: SlabList<TURN>,
+    redeliveries_len: usize,
     /// The entries whose delivery or timer is not yet recorded in the log, oldest first.
-    news: Chain<NEWS>,
-    news_len: usize,
+    news: SlabList<NEWS>,
+    unrecorded_len: usize,
     redelivered: usize,
     /// The high-water mark of pending messages since the set was last empty.
     most: usize,
@@ -342,7 +342,7 @@ impl Pending {
         let entry = &mut self.entries[slot];
         self.redelivered += usize::from(entry.deliveries <= 1 && deliveries > 1);
         entry.deliveries = deliveries;
-        self.add_to_news(slot);
+        self.mark_unrecorded(slot);
         self.await_ack(slot, nanos(now), waits);
     }
 
@@ -398,30 +398,30 @@ impl Pending {
         let at = self.ring.find(sequence)?;
         let place = &self.ring.places()[at];
         let entry = match place.holds() {
-            Holds::Fresh => Unacked::fresh(place, self.ring.is_noted(at)),
-            Holds::Moved(slot) => self.remove_entry(slot),
-            Holds::Gone => return None,
+            RingEntryState::Fresh => Unacked::fresh(place, self.ring.is_noted(at)),
+            RingEntryState::Moved(slot) => self.remove_entry(slot),
+            RingEntryState::Gone => return None,
         };
         self.vacate(at, None);
         Some(entry)
     }
 
     /// Returns the message at the head of the redelivery queue.
-    pub(super) fn next_again(&self) -> Option<&Unacked> {
+    pub(super) fn next_redelivery(&self) -> Option<&Unacked> {
         self.entries.get(self.again.first()?)
     }
 
-    pub(super) fn has_again(&self) -> bool {
+    pub(super) fn has_redeliveries(&self) -> bool {
         self.again.first().is_some()
     }
 
     /// Returns the length of the redelivery queue.
-    pub(super) fn again_len(&self) -> usize {
-        self.again_len
+    pub(super) fn redeliveries_len(&self) -> usize {
+        self.redeliveries_len
     }
 
     /// Appends a message to the redelivery queue, unless it is already queued.
-    pub(super) fn deliver_again(&mut self, sequence: Sequence) {
+    pub(super) fn queue_redelivery(&mut self, sequence: Sequence) {
         let slot = self.entry_of(sequence);
         if let Some(slot) = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery) {
             self.await_delivery(slot);
@@ -441,15 +441,15 @@ impl Pending {
     pub(super) fn delay(&mut self, sequence: Sequence, until: Now) {
         if let Some(slot) = self.entry_of(sequence) {
             self.leave(slot);
-            self.add_to_news(slot);
+            self.mark_unrecorded(slot);
             self.wait_until(slot, nanos(until));
         }
     }
 
     /// Converts the redelivery queue, which records cannot express, into delays that have already
     /// expired.
-    pub(super) fn date_again(&mut self, now: Now) {
-        while let Some(sequence) = self.next_again().map(|entry| entry.sequence) {
+    pub(super) fn convert_redeliveries_to_delays(&mut self, now: Now) {
+        while let Some(sequence) = self.next_redelivery().map(|entry| entry.sequence) {
             self.delay(sequence, now);
         }
     }
@@ -461,7 +461,7 @@ impl Pending {
         let slot = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery);
         if let Some(slot) = slot {
             self.leave(slot);
-            self.add_to_news(slot);
+            self.mark_unrecorded(slot);
             self.await_ack(slot, nanos(now), waits);
         }
         slot.is_some()
@@ -474,8 +474,8 @@ impl Pending {
             let deliveries = &mut self.entries[slot].deliveries;
             self.redelivered -= usize::from(*deliveries == 2);
             *deliveries = deliveries.saturating_sub(1);
-            self.add_to_news(slot);
-            self.deliver_again(sequence);
+            self.mark_unrecorded(slot);
+            self.queue_redelivery(sequence);
         }
     }
 
@@ -502,7 +502,7 @@ impl Pending {
     /// Returns when the next ack wait or delay expires.
     pub(super) fn next_due(&self, waits: &AckWaits) -> Now {
         let lists = self.acks.iter().chain([&self.first_acks]);
-        let firsts = lists.filter_map(Chain::first);
+        let firsts = lists.filter_map(SlabList::first);
         let deadlines = firsts.map(|slot| deadline(&self.entries[slot], waits));
         let fresh = self.ring.places().front();
         let deadlines = deadlines.chain(fresh.map(|place| first_deadline(place.since, waits)));
@@ -513,7 +513,7 @@ impl Pending {
     /// Returns when the last finite ack wait or delay expires.
     pub(super) fn last_due(&self, waits: &AckWaits) -> Option<Now> {
         let lists = self.acks.iter().chain([&self.first_acks]);
-        let lasts = lists.filter_map(Chain::last);
+        let lasts = lists.filter_map(SlabList::last);
         let deadlines = lasts.map(|slot| deadline(&self.entries[slot], waits));
         let fresh = self.ring.last_fresh();
         let deadlines = deadlines.chain(fresh.map(|place| first_deadline(place.since, waits)));
@@ -522,40 +522,40 @@ impl Pending {
     }
 
     /// Returns the number of messages whose delivery or timer is not yet recorded in the log.
-    pub(super) fn news_len(&self) -> usize {
-        self.news_len + self.ring.news()
+    pub(super) fn unrecorded_len(&self) -> usize {
+        self.unrecorded_len + self.ring.news()
     }
 
     /// Passes each such unrecorded message to `note`, and marks it as recorded.
-    pub(super) fn take_news(&mut self, mut note: impl FnMut(&Unacked)) {
+    pub(super) fn take_unrecorded(&mut self, mut note: impl FnMut(&Unacked)) {
         while let Some(slot) = self.news.first() {
             note(&self.entries[slot]);
             self.entries[slot].is_known = true;
             self.set_noted(slot);
         }
-        for place in self.ring.take_news() {
+        for place in self.ring.take_unrecorded() {
             note(&Unacked::fresh(place, false));
         }
     }
 
-    fn add_to_news(&mut self, slot: u32) {
+    fn mark_unrecorded(&mut self, slot: u32) {
         if std::mem::replace(&mut self.entries[slot].is_noted, false) {
             self.news.push(&mut self.entries, slot);
-            self.news_len += 1;
+            self.unrecorded_len += 1;
         }
     }
 
     fn set_noted(&mut self, slot: u32) {
         if !std::mem::replace(&mut self.entries[slot].is_noted, true) {
             self.news.remove(&mut self.entries, slot);
-            self.news_len -= 1;
+            self.unrecorded_len -= 1;
         }
     }
 
     /// Adds the oldest expired messages of the first backoff step to `due`.
     fn first_due(&self, now: Now, waits: &AckWaits, max: usize, due: &mut Vec<Sequence>) {
         let is_over = |since| first_deadline(since, waits) <= now;
-        let listed = |list: &Chain<TURN>| {
+        let listed = |list: &SlabList<TURN>| {
             let entries = list.iter(&self.entries).map(|slot| &self.entries[slot]);
             let over = entries.take_while(|entry| deadline(entry, waits) <= now);
             over.map(|entry| (entry.wait, entry.sequence))
@@ -575,9 +575,9 @@ impl Pending {
     fn in_ring(&self, at: usize) -> Option<Unacked> {
         let place = &self.ring.places()[at];
         match place.holds() {
-            Holds::Fresh => Some(Unacked::fresh(place, self.ring.is_noted(at))),
-            Holds::Moved(slot) => Some(self.entries[slot]),
-            Holds::Gone => None,
+            RingEntryState::Fresh => Some(Unacked::fresh(place, self.ring.is_noted(at))),
+            RingEntryState::Moved(slot) => Some(self.entries[slot]),
+            RingEntryState::Gone => None,
         }
     }
 
@@ -590,9 +590,9 @@ impl Pending {
         }
         let at = self.ring.find(sequence)?;
         match self.ring.places()[at].holds() {
-            Holds::Fresh => Some(self.move_to_entry(at, Awaiting::Delay)),
-            Holds::Moved(slot) => Some(slot),
-            Holds::Gone => None,
+            RingEntryState::Fresh => Some(self.move_to_entry(at, Awaiting::Delay)),
+            RingEntryState::Moved(slot) => Some(slot),
+            RingEntryState::Gone => None,
         }
     }
 
@@ -608,7 +608,7 @@ impl Pending {
         self.slots
             .insert(self.hasher.hash_one(fresh.sequence), slot);
         if !fresh.is_noted {
-            self.add_to_news(slot);
+            self.mark_unrecorded(slot);
         }
         self.vacate(at, Some(slot));
         slot
@@ -714,7 +714,7 @@ impl Pending {
                 entry.awaiting = Awaiting::Ack(number);
                 let index = usize::from(number);
                 if self.acks.len() <= index {
-                    self.acks.resize_with(index + 1, Chain::default);
+                    self.acks.resize_with(index + 1, SlabList::default);
                 }
                 self.acks[index].push(&mut self.entries, slot);
             }
@@ -730,7 +730,7 @@ impl Pending {
         self.leave(slot);
         self.entries[slot].awaiting = Awaiting::Delivery;
         self.again.push(&mut self.entries, slot);
-        self.again_len += 1;
+        self.redeliveries_len += 1;
     }
 
     fn wait_until(&mut self, slot: u32, until: i64) {
@@ -753,7 +753,7 @@ impl Pending {
             }
             Awaiting::Delivery => {
                 self.again.remove(&mut self.entries, slot);
-                self.again_len -= 1;
+                self.redeliveries_len -= 1;
             }
         }
     }
@@ -779,9 +779,9 @@ impl Pending {
             acks,
             delays,
             again,
-            again_len,
+            redeliveries_len,
             news,
-            news_len,
+            unrecorded_len,
             redelivered,
             // No invariants are checked for these.
             slots: _,
@@ -804,8 +804,8 @@ impl Pending {
             entries.len(),
             "each message waits in one place"
         );
-        assert_eq!(again.iter(entries).count(), *again_len);
-        assert_eq!(news.iter(entries).count(), *news_len);
+        assert_eq!(again.iter(entries).count(), *redeliveries_len);
+        assert_eq!(news.iter(entries).count(), *unrecorded_len);
         assert_eq!(
             entries.iter().filter(|(_, it)| it.deliveries > 1).count(),
             *redelivered

@@ -17,7 +17,7 @@ use trunkline_log::Sequence;
 
 /// A position in the ring, which records a message's first delivery.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct RingEntry {
     pub(super) sequence: Sequence,
     pub(super) consumer_sequence: u64,
     /// The delivery time, in nanoseconds on the shard's clock.
@@ -30,7 +30,7 @@ pub(super) struct Place {
 
 /// The state of a position's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Holds {
+pub(super) enum RingEntryState {
     Fresh,
     /// Promoted to the entry in this slot.
     Moved(u32),
@@ -52,7 +52,7 @@ const SPARSE: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Ring {
-    places: VecDeque<Place>,
+    places: VecDeque<RingEntry>,
     fresh: usize,
     /// One past the index of the last fresh position.
     fresh_end: usize,
@@ -62,13 +62,13 @@ pub(super) struct Ring {
     news: usize,
 }
 
-impl Place {
+impl RingEntry {
     #[inline]
-    pub(super) fn holds(&self) -> Holds {
+    pub(super) fn holds(&self) -> RingEntryState {
         match self.holds {
-            FRESH => Holds::Fresh,
-            GONE => Holds::Gone,
-            slot => Holds::Moved(slot),
+            FRESH => RingEntryState::Fresh,
+            GONE => RingEntryState::Gone,
+            slot => RingEntryState::Moved(slot),
         }
     }
 
@@ -92,15 +92,15 @@ impl Ring {
 
     /// Returns the memory used beyond `PLACES_KEPT` positions.
     pub(super) fn further_bytes(&self) -> usize {
-        self.places.capacity().saturating_sub(PLACES_KEPT) * size_of::<Place>()
+        self.places.capacity().saturating_sub(PLACES_KEPT) * size_of::<RingEntry>()
     }
 
     #[inline]
-    pub(super) fn places(&self) -> &VecDeque<Place> {
+    pub(super) fn places(&self) -> &VecDeque<RingEntry> {
         &self.places
     }
 
-    pub(super) fn last_fresh(&self) -> Option<&Place> {
+    pub(super) fn last_fresh(&self) -> Option<&RingEntry> {
         self.places.get(self.fresh_end.checked_sub(1)?)
     }
 
@@ -155,7 +155,7 @@ impl Ring {
             return;
         }
         let gap = u32::try_from(self.places.len() - self.fresh_end).unwrap_or(0);
-        let place = |at: usize, gap| Place {
+        let place = |at: usize, gap| RingEntry {
             sequence: first + at as u64,
             consumer_sequence: consumer_first + at as u64,
             since,
@@ -194,11 +194,11 @@ impl Ring {
     #[inline]
     pub(super) fn trim(&mut self, mut moved: impl FnMut(u32)) {
         let mut dropped = 0;
-        while let Some(holds) = self.places.front().map(Place::holds) {
+        while let Some(holds) = self.places.front().map(RingEntry::holds) {
             match holds {
-                Holds::Fresh => break,
-                Holds::Moved(slot) => moved(slot),
-                Holds::Gone => {}
+                RingEntryState::Fresh => break,
+                RingEntryState::Moved(slot) => moved(slot),
+                RingEntryState::Gone => {}
             }
             self.places.pop_front();
             dropped += 1;
@@ -214,7 +214,7 @@ impl Ring {
 
     /// Returns the fresh positions that are not yet recorded in the log, and marks them as
     /// recorded.
-    pub(super) fn take_news(&mut self) -> impl Iterator<Item = &Place> {
+    pub(super) fn take_unrecorded(&mut self) -> impl Iterator<Item = &RingEntry> {
         let from = std::mem::replace(&mut self.noted, self.places.len());
         self.news = 0;
         self.places.range(from..).filter(|place| place.is_fresh())

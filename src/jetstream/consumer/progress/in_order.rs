@@ -4,7 +4,7 @@ use super::Progress;
 use super::records::Recorder;
 use crate::consumer::cursor::{Ahead, Cursor};
 use crate::consumer::delivery::{Outcome, Source};
-use crate::consumer::keys::{Keys, Turn};
+use crate::consumer::keys::{KeyLookup, Keys};
 use crate::consumer::pending::Unacked;
 use crate::consumer::{Rest, SequencePair};
 use trunkline_base::budget::price;
@@ -12,9 +12,9 @@ use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
 
 /// Maximum number of messages that one batch defers.
-const DEFERRED_A_RUN: u64 = 1024;
+const DEFERRED_PER_BATCH: u64 = 1024;
 /// Maximum number of lingering messages that expire in one slice.
-const EXPIRIES_A_SLICE: usize = 256;
+const EXPIRIES_PER_SLICE: usize = 256;
 
 /// The `Source` of a batch with per-key ordering. It yields the deliverable deferred messages, and
 /// then new messages whose keys are free. It defers the others as it passes them.
@@ -26,7 +26,7 @@ pub(in crate::consumer) struct InOrder<'a> {
     deferred: trunkline_log::Cursor<'a>,
     ahead: Ahead<'a>,
     /// The key lookup of the message on offer. `None` if that message was deferred.
-    turn: Option<Turn>,
+    turn: Option<KeyLookup>,
     pub(in crate::consumer) outcome: Outcome,
 }
 
@@ -46,7 +46,7 @@ impl<'a> Source<'a> for InOrder<'a> {
             self.deferred.seek(sequence);
             return self.deferred.next().filter(|it| it.sequence == sequence);
         }
-        while self.outcome.passed < DEFERRED_A_RUN {
+        while self.outcome.passed < DEFERRED_PER_BATCH {
             let Some(message) = self.ahead.next() else {
                 self.outcome.searched_to = self.ahead.searched_to();
                 break;
@@ -54,10 +54,12 @@ impl<'a> Source<'a> for InOrder<'a> {
             let work = price::OPERATION + message.subject.len() / price::SUBJECT_BYTES;
             self.log.meter.count(work);
             match self.keys.look_up(message.subject) {
-                Turn::Busy(_) if self.log.position_of(message.sequence) > self.log.durable() => {
+                KeyLookup::Busy(_)
+                    if self.log.position_of(message.sequence) > self.log.durable() =>
+                {
                     break;
                 }
-                Turn::Busy(slot) => self.keys.defer(slot, message.sequence),
+                KeyLookup::Busy(slot) => self.keys.defer(slot, message.sequence),
                 turn => {
                     self.turn = Some(turn);
                     return Some(message);
@@ -125,7 +127,7 @@ impl Progress {
 
     /// Frees the keys of lingering messages that have timed out, and does one slice of the search
     /// for deferred messages.
-    pub(in crate::consumer) fn tend_keys(
+    pub(in crate::consumer) fn maintain_keys(
         &mut self,
         cursor: &Cursor,
         is_short_of_memory: bool,
@@ -136,7 +138,7 @@ impl Progress {
             return Rest::Idle;
         };
         keys.set_short_of_memory(is_short_of_memory);
-        for _ in 0..EXPIRIES_A_SLICE {
+        for _ in 0..EXPIRIES_PER_SLICE {
             let Some((_, sequence)) = keys.first_lingering().filter(|(end, _)| *end <= now) else {
                 break;
             };
@@ -164,7 +166,7 @@ impl Progress {
         now: Now,
     ) -> bool {
         let keys = self.keys.as_mut().expect("the consumer orders keys");
-        let Turn::Busy(slot) = keys.look_up_stored(sequence, log) else {
+        let KeyLookup::Busy(slot) = keys.look_up_stored(sequence, log) else {
             return false;
         };
         keys.defer(slot, sequence);

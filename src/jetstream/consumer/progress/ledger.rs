@@ -17,7 +17,7 @@ use trunkline_log::Sequence;
 /// Minimum intervals between saves of lost work, and between advisories about it. An abandoned
 /// consumer of a full stream loses a message on every publish.
 const SAVED_EVERY: Duration = Duration::from_secs(1);
-const TOLD_EVERY: Duration = Duration::from_secs(10);
+const ADVISORY_INTERVAL: Duration = Duration::from_secs(10);
 /// How many of the most recently lost pending messages are remembered, so that late acks can be
 /// counted.
 const WITH_WORKERS_MAX: usize = 1024;
@@ -259,7 +259,7 @@ impl Ledger {
     pub(in crate::consumer) fn take_event(&mut self, now: Now) -> Option<Event> {
         let lost = self.lost.as_mut()?;
         let (cause, messages) = lost.untold.take_if(|_| lost.tell_from <= now)?;
-        lost.tell_from = now.after(TOLD_EVERY);
+        lost.tell_from = now.after(ADVISORY_INTERVAL);
         Some(Event::Lost { cause, messages })
     }
 }

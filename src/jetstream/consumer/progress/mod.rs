@@ -163,7 +163,12 @@ impl Progress {
 /// Deliveries and redelivery timers.
 impl Progress {
     /// Records one delivery. `deliveries` is the delivery count, or `None` if no ack is expected.
-    pub(super) fn note_delivery(&mut self, sequence: Sequence, deliveries: Option<u32>, now: Now) {
+    pub(super) fn record_delivery(
+        &mut self,
+        sequence: Sequence,
+        deliveries: Option<u32>,
+        now: Now,
+    ) {
         self.advance(1, sequence, now);
         let consumer_sequence = self.delivered.consumer_sequence;
         match deliveries {
@@ -183,7 +188,7 @@ impl Progress {
 
     /// Records a first delivery that happened before the restart, which the ledger does not count.
     pub(super) fn recall_delivery(&mut self, sequence: Sequence, now: Now) {
-        self.note_delivery(sequence, Some(1), now);
+        self.record_delivery(sequence, Some(1), now);
         self.ledger.delivered_before_start();
     }
 
@@ -203,7 +208,7 @@ impl Progress {
 
     /// Records a batch of first deliveries that need acks. The first `late` of them were deferred.
     #[inline]
-    pub(super) fn note_batch(&mut self, sequences: &Sequences, count: u64, late: u64, now: Now) {
+    pub(super) fn record_batch(&mut self, sequences: &Sequences, count: u64, late: u64, now: Now) {
         let mut consumer_sequence = self.delivered.consumer_sequence + 1;
         let late_end = consumer_sequence + late;
         self.advance(count, sequences.last(), now);
@@ -224,7 +229,7 @@ impl Progress {
 
     /// Records a batch of deliveries that need no acks, ending with the message `last`.
     #[inline]
-    pub(super) fn note_batch_without_acks(&mut self, count: u64, last: Sequence, now: Now) {
+    pub(super) fn record_batch_without_acks(&mut self, count: u64, last: Sequence, now: Now) {
         self.advance(count, last, now);
         self.ledger.ended(Ending::Acknowledged, count);
         self.follow_deliveries();
@@ -253,8 +258,8 @@ impl Progress {
 
     /// Queues a message for redelivery. This needs no record: after a restart, the message is
     /// redelivered when its ack wait expires.
-    pub(super) fn deliver_again(&mut self, sequence: Sequence) {
-        self.pending.deliver_again(sequence);
+    pub(super) fn queue_redelivery(&mut self, sequence: Sequence) {
+        self.pending.queue_redelivery(sequence);
     }
 
     /// Queues the first `max` pending messages for redelivery, also without a record.
@@ -264,15 +269,15 @@ impl Progress {
 
     /// Undoes a delivery that reached no client, so that it does not count. This needs a record: if
     /// it was the last allowed delivery, the next leader would give the message up.
-    pub(super) fn take_back_delivery(&mut self, sequence: Sequence, now: Now) {
+    pub(super) fn undo_delivery(&mut self, sequence: Sequence, now: Now) {
         self.pending.undelivered(sequence);
         self.recorder.changed_urgently(now);
     }
 
     /// Makes the next record include which messages are queued for redelivery.
     pub(super) fn record_due_messages(&mut self, now: Now) {
-        if self.pending.has_again() {
-            self.pending.date_again(now);
+        if self.pending.has_redeliveries() {
+            self.pending.convert_redeliveries_to_delays(now);
             self.recorder.changed(now);
         }
     }

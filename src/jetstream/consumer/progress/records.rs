@@ -9,7 +9,7 @@ use crate::consumer::Moment;
 use crate::consumer::cursor::Cursor;
 use crate::consumer::pending::{Pending, Unacked, Wait, nanos};
 use std::time::Duration;
-use trunkline_api::progress::state::{self, Changes, ConsumerState, Delivered, Marks, NotedWait};
+use trunkline_api::progress::state::{self, Changes, ConsumerState, Delivered, Marks, SavedWait};
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
@@ -34,7 +34,7 @@ pub(super) struct Recorder {
 #[derive(Clone, Copy, Debug, Default)]
 struct Origin(i128);
 
-const NANOS_A_MILLI: i128 = 1_000_000;
+const NANOS_PER_MILLI: i128 = 1_000_000;
 
 impl Origin {
     fn of(time: Moment) -> Origin {
@@ -44,25 +44,25 @@ impl Origin {
     /// Converts a time on the shard's clock to wall-clock milliseconds. It rounds up, so that no
     /// wait ends early.
     fn date(self, nanos: i64) -> u64 {
-        let date = self.0 + i128::from(nanos) + (NANOS_A_MILLI - 1);
-        u64::try_from(date / NANOS_A_MILLI).unwrap_or(0)
+        let date = self.0 + i128::from(nanos) + (NANOS_PER_MILLI - 1);
+        u64::try_from(date / NANOS_PER_MILLI).unwrap_or(0)
     }
 
     /// The inverse of `date`.
     fn nanos(self, date: u64) -> i64 {
-        let nanos = i128::from(date) * NANOS_A_MILLI - self.0;
+        let nanos = i128::from(date) * NANOS_PER_MILLI - self.0;
         i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
     }
 
     /// Returns a function that converts a pending message for a record. It caches the last
     /// converted time, which the messages of one slice share.
     fn noting(self) -> impl FnMut(&Unacked) -> Delivered {
-        let mut last = (None, NotedWait::Unknown);
+        let mut last = (None, SavedWait::Unknown);
         move |entry| {
             if last.0 != Some(entry.wait) {
                 let noted = match entry.wait {
-                    Wait::Since(since) => NotedWait::Since(self.date(since)),
-                    Wait::Until(until) => NotedWait::Until(self.date(until)),
+                    Wait::Since(since) => SavedWait::Since(self.date(since)),
+                    Wait::Until(until) => SavedWait::Until(self.date(until)),
                 };
                 last = (Some(entry.wait), noted);
             }
@@ -114,24 +114,24 @@ impl Recorder {
 
     /// Records that these messages, whose deliveries are in the log, are no longer pending.
     #[inline]
-    pub(super) fn note_settled(&mut self, first: Sequence, last: Sequence) {
+    pub(super) fn record_settled(&mut self, first: Sequence, last: Sequence) {
         self.changes.settled.insert_range(first, last);
     }
 
     #[inline]
-    pub(super) fn note_settled_in_any_order(&mut self, first: Sequence, last: Sequence) {
+    pub(super) fn record_settled_unordered(&mut self, first: Sequence, last: Sequence) {
         self.unsorted.push((first, last));
     }
 
-    pub(super) fn note_given_up(&mut self, sequence: Sequence, now: Now) {
+    pub(super) fn record_given_up(&mut self, sequence: Sequence, now: Now) {
         self.changes.given_up.insert(sequence);
         self.changed(now);
     }
 
     /// Records that these messages are no longer given up.
-    pub(super) fn note_forgotten(&mut self, first: Sequence, last: Sequence, now: Now) {
+    pub(super) fn record_forgotten(&mut self, first: Sequence, last: Sequence, now: Now) {
         self.changes.given_up.remove_range(first, last);
-        self.note_settled(first, last);
+        self.record_settled(first, last);
         self.changed(now);
     }
 
@@ -145,7 +145,7 @@ impl Recorder {
             origin: _,
         } = self;
         let has_settled = !changes.settled.is_empty() || !unsorted.is_empty();
-        let has_news = has_settled || !changes.given_up.is_empty() || pending.news_len() > 0;
+        let has_news = has_settled || !changes.given_up.is_empty() || pending.unrecorded_len() > 0;
         assert!(
             due.is_some() || !has_news && !is_whole,
             "each change makes a record due"
@@ -176,7 +176,7 @@ impl Progress {
 
     /// Queues a confirmation to `to` for when the ack is durable, unless `to` is empty.
     #[inline]
-    pub(in crate::consumer) fn answer_when_durable(&mut self, to: &[u8], now: Now) {
+    pub(in crate::consumer) fn confirm_when_durable(&mut self, to: &[u8], now: Now) {
         if !to.is_empty() {
             self.recorder.answers.push(to.into());
             self.recorder.changed_urgently(now);
@@ -194,8 +194,8 @@ impl Progress {
         if self.first_settled().is_some() || !cursor.is_placed() {
             return None;
         }
-        let has_much =
-            self.pending.news_len() >= DELIVERIES_MAX || self.recorder.answers.len() >= ANSWERS_MAX;
+        let has_much = self.pending.unrecorded_len() >= DELIVERIES_MAX
+            || self.recorder.answers.len() >= ANSWERS_MAX;
         if has_much {
             Some(Now::ZERO)
         } else {
@@ -216,7 +216,7 @@ impl Progress {
 
     /// Encodes the full state as one record, so that the log can discard the earlier records.
     pub(in crate::consumer) fn whole_state(&mut self, cursor: &Cursor) -> Vec<u8> {
-        self.pending.take_news(|_| ());
+        self.pending.take_unrecorded(|_| ());
         self.recorder.changes = Changes::default();
         self.recorder.unsorted = Vec::new();
         let whole = Changes {
@@ -239,8 +239,8 @@ impl Progress {
         changes.keys = self.keys.as_mut().map(|keys| keys.take_record(false));
         let pending = &mut self.pending;
         let mut noted = self.recorder.origin.noting();
-        state::write(&marks, &changes, pending.news_len(), |note| {
-            pending.take_news(|entry| note(entry.sequence, noted(entry)));
+        state::write(&marks, &changes, pending.unrecorded_len(), |note| {
+            pending.take_unrecorded(|entry| note(entry.sequence, noted(entry)));
         })
     }
 
@@ -269,15 +269,15 @@ impl Progress {
         let mut are_pending_gone = false;
         for (sequence, delivered) in &state.pending {
             if !is_stored(*sequence) {
-                self.recorder.note_forgotten(*sequence, *sequence, now);
+                self.recorder.record_forgotten(*sequence, *sequence, now);
                 are_pending_gone = true;
                 continue;
             }
             let wait = match delivered.wait {
-                NotedWait::Unknown => Wait::Since(nanos(now)),
+                SavedWait::Unknown => Wait::Since(nanos(now)),
                 // The wall clock may have been set back.
-                NotedWait::Since(date) => Wait::Since(origin.nanos(date).min(nanos(now))),
-                NotedWait::Until(date) => Wait::Until(origin.nanos(date)),
+                SavedWait::Since(date) => Wait::Since(origin.nanos(date).min(nanos(now))),
+                SavedWait::Until(date) => Wait::Until(origin.nanos(date)),
             };
             let first = delivered.consumer_sequence;
             let may_be_late = self.keys.is_some();
@@ -286,7 +286,7 @@ impl Progress {
         self.pending.sort(&self.waits);
         // No client has these messages, so later ones must not overtake them.
         for (sequence, _) in state.pending.iter().filter(|(_, it)| it.deliveries == 0) {
-            self.pending.deliver_again(*sequence);
+            self.pending.queue_redelivery(*sequence);
         }
         for sequence in state
             .given_up
@@ -296,7 +296,7 @@ impl Progress {
             if is_stored(sequence) {
                 self.given_up.insert(sequence)
             } else {
-                self.recorder.note_forgotten(sequence, sequence, now)
+                self.recorder.record_forgotten(sequence, sequence, now)
             }
         }
         if let Some(keys) = &mut self.keys {

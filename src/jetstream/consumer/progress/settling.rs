@@ -52,7 +52,7 @@ impl Progress {
         if worker == Worker::MayGoOn {
             self.hold_key_for_worker(&entry, now);
         }
-        self.note_settled(sequence, sequence, entry.is_known, now);
+        self.record_settled(sequence, sequence, entry.is_known, now);
         self.move_floor_of_keys();
         Some(entry)
     }
@@ -83,7 +83,7 @@ impl Progress {
     ) -> (Sequence, Sequence) {
         let count = range.last - range.first + 1;
         self.ledger.ended(Ending::Acknowledged, count);
-        self.note_settled(range.first, range.last, range.are_known, now);
+        self.record_settled(range.first, range.last, range.are_known, now);
         if self.given_up.overlaps(range.first, range.last) {
             for sequence in range.first..=range.last {
                 self.forget_given_up(sequence, now);
@@ -140,7 +140,7 @@ impl Progress {
     pub(in crate::consumer) fn give_up(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
         let entry = self.settle(sequence, Ending::GivenUp, Worker::IsDone, now)?;
         self.given_up.insert(sequence);
-        self.recorder.note_given_up(sequence, now);
+        self.recorder.record_given_up(sequence, now);
         Some(entry.deliveries.into())
     }
 
@@ -148,7 +148,7 @@ impl Progress {
     pub(in crate::consumer) fn forget_given_up(&mut self, sequence: Sequence, now: Now) -> bool {
         let was_given_up = !self.given_up.is_empty() && self.given_up.remove(sequence);
         if was_given_up {
-            self.recorder.note_forgotten(sequence, sequence, now);
+            self.recorder.record_forgotten(sequence, sequence, now);
         }
         was_given_up
     }
@@ -157,7 +157,7 @@ impl Progress {
     pub(in crate::consumer) fn forget_given_up_through(&mut self, last: Sequence, now: Now) {
         if let Some(first) = self.given_up.first().filter(|first| *first <= last) {
             self.given_up.remove_range(first, last);
-            self.recorder.note_forgotten(first, last, now);
+            self.recorder.record_forgotten(first, last, now);
         }
     }
 
@@ -184,18 +184,18 @@ impl Progress {
     /// Updates the ack floor and the next record after these messages have left the pending set.
     /// Call [`Progress::move_floor_of_keys`] after the last range.
     #[inline]
-    fn note_settled(&mut self, first: Sequence, last: Sequence, are_known: bool, now: Now) {
+    fn record_settled(&mut self, first: Sequence, last: Sequence, are_known: bool, now: Now) {
         if let Some(keys) = &mut self.keys {
             (first..=last).for_each(|sequence| keys.settled(sequence));
             if are_known {
-                self.recorder.note_settled_in_any_order(first, last);
+                self.recorder.record_settled_unordered(first, last);
             }
         } else {
             if (self.pending.first()).is_none_or(|oldest| first < oldest.sequence) {
                 self.move_floor();
             }
             if are_known && last > self.floor.stream_sequence {
-                self.recorder.note_settled(first, last);
+                self.recorder.record_settled(first, last);
             }
         }
         self.recorder.changed(now);

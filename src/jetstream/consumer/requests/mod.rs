@@ -12,13 +12,13 @@
 
 mod round;
 
-use super::chain::{Chain, Linked, Links};
+use super::chain::{Linked, Links, SlabList};
 use super::config::{ConsumerConfig, PriorityPolicy};
 use super::delivery::ReplySubject;
 use super::pin::Pins;
 use super::pull_request::PullRequest;
 use super::status::{Status, Unfilled};
-use super::{FEW, FEW_REPLY_BYTES, Moment, Rest};
+use super::{LOW_MEMORY_LIMIT, LOW_MEMORY_REPLY_BYTES, Moment, Rest};
 use crate::advisory::Event;
 use crate::json::Nanos;
 use std::collections::BTreeSet;
@@ -95,9 +95,9 @@ pub(super) struct Request {
 pub(super) struct Requests {
     entries: Slab<Request>,
     /// One queue per priority, most urgent first. Without priorities, only one is used.
-    lines: [Chain<TURN>; LINES],
+    lines: [SlabList<TURN>; LINES],
     /// The no-wait requests that end when there are no more messages.
-    impatient: Chain<IMPATIENT>,
+    impatient: SlabList<IMPATIENT>,
     wakes: BTreeSet<(Now, u32)>,
     /// The total length of all reply subjects.
     reply_bytes: usize,
@@ -226,7 +226,7 @@ impl Requests {
         Requests {
             entries: Slab::new(),
             lines: Default::default(),
-            impatient: Chain::default(),
+            impatient: SlabList::default(),
             wakes: BTreeSet::new(),
             reply_bytes: 0,
             wanted: 0,
@@ -276,20 +276,20 @@ impl Requests {
 
     /// Returns the approximate memory usage, beyond a small free allowance.
     pub(super) fn bytes(&self) -> usize {
-        let replies = self.reply_bytes.saturating_sub(2 * FEW_REPLY_BYTES);
+        let replies = self.reply_bytes.saturating_sub(2 * LOW_MEMORY_REPLY_BYTES);
         self.entries.further_capacity() * REQUEST_BYTES + replies
     }
 
     pub(super) fn are_few(&self) -> bool {
-        self.len() < FEW && self.reply_bytes < FEW_REPLY_BYTES
+        self.len() < LOW_MEMORY_LIMIT && self.reply_bytes < LOW_MEMORY_REPLY_BYTES
     }
 
     /// Returns whether there is space for another request, evicting the requests of departed
     /// clients if necessary.
     pub(super) fn make_room(&mut self, now: Now, interest: &mut dyn Interest) -> bool {
-        if self.is_full() && (self.len() <= FEW || self.next_sweep <= now) {
+        if self.is_full() && (self.len() <= LOW_MEMORY_LIMIT || self.next_sweep <= now) {
             self.next_sweep = now.after(SWEEP_EVERY);
-            self.drop_unheard(interest);
+            self.drop_without_interest(interest);
         }
         !self.is_full()
     }
@@ -369,7 +369,7 @@ impl Requests {
             let is_pinned = self.pins.as_ref().map(|pins| pins.is_set());
             let key = match is_pinned {
                 Some(true) => self.lines[PINNED].first(),
-                _ => self.lines.iter().find_map(Chain::first),
+                _ => self.lines.iter().find_map(SlabList::first),
             };
             let Some(key) = key else {
                 return Err(Rest::Idle);
@@ -424,12 +424,12 @@ impl Requests {
 
     /// Records that a request received a message.
     pub(super) fn serve(&mut self, key: u32, size: i64, now: Now, ended: &mut Vec<Ended>) {
-        self.note_served(key, now);
+        self.record_served(key, now);
         self.count_message(key, size, ended);
     }
 
     /// The part of [`Requests::serve`] that does not depend on the number of messages.
-    fn note_served(&mut self, key: u32, now: Now) {
+    fn record_served(&mut self, key: u32, now: Now) {
         let request = &mut self.entries[key];
         let was_impatient = request.is_impatient();
         request.has_got_some = true;
@@ -481,7 +481,12 @@ impl Requests {
     ///
     /// If `times_out`, those that were served since the last call to `rest` end as if they had
     /// expired.
-    pub(super) fn end_impatient(&mut self, now: Now, times_out: bool, ended: &mut Vec<Ended>) {
+    pub(super) fn end_no_wait_requests(
+        &mut self,
+        now: Now,
+        times_out: bool,
+        ended: &mut Vec<Ended>,
+    ) {
         while let Some(key) = self.impatient.first() {
             let request = &self.entries[key];
             let was_served = request.heard_in > self.rested_in;
@@ -512,7 +517,7 @@ impl Requests {
             let request = &mut self.entries[key];
             let is_due = request.expires.min(request.next_heartbeat) <= now;
             if is_full && is_due && self.impatient.first().is_some() {
-                self.end_impatient(now, false, ended);
+                self.end_no_wait_requests(now, false, ended);
                 continue;
             }
             if request.expires <= now {
@@ -533,7 +538,7 @@ impl Requests {
     }
 
     /// Removes the requests whose reply subjects have no subscriber.
-    pub(super) fn drop_unheard(&mut self, interest: &mut dyn Interest) {
+    pub(super) fn drop_without_interest(&mut self, interest: &mut dyn Interest) {
         self.drop_if(|reply| !interest.exists(reply));
     }
 
@@ -547,8 +552,8 @@ impl Requests {
     }
 
     /// Removes requests from the front until one has a subscriber.
-    pub(super) fn drop_until_heard(&mut self, interest: &mut dyn Interest) {
-        while let Some(key) = self.lines.iter().find_map(Chain::first)
+    pub(super) fn drop_until_interest(&mut self, interest: &mut dyn Interest) {
+        while let Some(key) = self.lines.iter().find_map(SlabList::first)
             && !interest.exists(&self.entries[key].reply)
         {
             self.remove(key);
@@ -565,7 +570,7 @@ impl Requests {
 
     /// Ends all requests.
     pub(super) fn end_all(&mut self, status: impl Fn(Unfilled) -> Status, ended: &mut Vec<Ended>) {
-        while let Some(key) = self.lines.iter().find_map(Chain::first) {
+        while let Some(key) = self.lines.iter().find_map(SlabList::first) {
             self.end(key, status(self.entries[key].unfilled()), ended);
         }
     }
@@ -581,7 +586,7 @@ impl Requests {
         while let Some(key) = self
             .lines
             .iter()
-            .find_map(Chain::first)
+            .find_map(SlabList::first)
             .filter(|_| self.pins.is_none())
         {
             let request = &self.entries[key];

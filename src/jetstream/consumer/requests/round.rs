@@ -89,7 +89,7 @@ impl Round<'_> {
         if takes_part {
             request.heard_in = requests.slice;
             requests.passed_over = 0;
-            requests.note_served(self.key, self.now);
+            requests.record_served(self.key, self.now);
             self.members += 1;
         }
         takes_part

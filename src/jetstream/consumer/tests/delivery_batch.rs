@@ -88,7 +88,7 @@ impl Twin {
                 self.requests += 1;
                 consumer.request(body.as_bytes(), reply.as_bytes(), time, gone, outputs);
             }
-            Step::Ack(body, index, count) if consumer.takes_acks() => {
+            Step::Ack(body, index, count) if consumer.accepts_acks() => {
                 let from = index.index(self.deliveries.len() + 1);
                 for numbers in self.deliveries[from..].iter().take(*count) {
                     consumer.ack(numbers, body.as_bytes(), b"", time, gone, outputs);

@@ -162,7 +162,7 @@ impl World {
             }
             assert_eq!(rest, Rest::More, "memory is durable, and read at once");
         }
-        assert!(self.consumer.next_time() > time.now || self.consumer.note_due().is_some());
+        assert!(self.consumer.next_time() > time.now || self.consumer.save_deadline().is_some());
         for output in std::mem::take(&mut self.outputs) {
             self.hear(output.action);
         }
@@ -354,7 +354,7 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
             });
         }
         Operation::Ack(body, index)
-            if world.consumer.takes_acks() && !world.deliveries.is_empty() =>
+            if world.consumer.accepts_acks() && !world.deliveries.is_empty() =>
         {
             let numbers = *index.get(&world.deliveries);
             ack(world, model, &numbers, body);

@@ -87,14 +87,14 @@ impl Both {
     }
 
     fn nak(&mut self, sequence: Sequence) {
-        self.pending.deliver_again(sequence);
+        self.pending.queue_redelivery(sequence);
         if let Some(naive) = self.model.get_mut(&sequence) {
             naive.is_due = true;
         }
     }
 
-    fn deliver_again(&mut self) {
-        while let Some(entry) = self.pending.next_again().copied() {
+    fn queue_redelivery(&mut self) {
+        while let Some(entry) = self.pending.next_redelivery().copied() {
             let sequence = entry.sequence;
             let deliveries = entry.deliveries + 1;
             self.delivered += 1;
@@ -117,7 +117,8 @@ impl Both {
 
     fn note(&mut self) {
         let mut noted = Vec::new();
-        self.pending.take_news(|entry| noted.push(entry.sequence));
+        self.pending
+            .take_unrecorded(|entry| noted.push(entry.sequence));
         noted.sort_unstable();
         assert_eq!(noted, Vec::from_iter(std::mem::take(&mut self.news)));
         for naive in self.model.values_mut() {
@@ -131,7 +132,7 @@ impl Both {
         let all = pending.iter().map(|it| (it.sequence, Naive::of(&it)));
         assert!(all.eq(model.iter().map(|(at, naive)| (*at, *naive))));
         assert_eq!(pending.len(), model.len());
-        assert_eq!(pending.news_len(), self.news.len());
+        assert_eq!(pending.unrecorded_len(), self.news.len());
         let first = pending.first().map(|entry| entry.sequence);
         assert_eq!(first, model.keys().next().copied());
         let again = model.values().filter(|naive| naive.deliveries > 1);
@@ -184,7 +185,7 @@ fn pending_messages_behave_like_a_map() {
                 11 if both.pending.progress(sequence, both.now, &both.waits) => {
                     both.set_wait(sequence, Wait::Since(nanos(both.now)));
                 }
-                12 => both.deliver_again(),
+                12 => both.queue_redelivery(),
                 13 => both.note(),
                 14 => both.time_out(),
                 _ => both.now = both.now.after(Duration::from_millis(rng.below(99).into())),

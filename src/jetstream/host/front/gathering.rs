@@ -4,7 +4,7 @@
 use super::Front;
 use crate::api::{ApiCounts, Call, Page};
 use crate::config::API_LEVEL;
-use crate::host::messages::{Figures, Forwarded, ToHost};
+use crate::host::messages::{Forwarded, HostStats, ToHost};
 use crate::ids::StreamId;
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
@@ -18,7 +18,7 @@ pub(super) struct Gathering {
     page: Option<Page>,
     /// Number of hosts that have not responded yet.
     awaited: usize,
-    sum: Figures,
+    sum: HostStats,
 }
 
 impl Front {
@@ -45,12 +45,12 @@ impl Front {
             request,
             page,
             awaited: hosts.len(),
-            sum: Figures {
+            sum: HostStats {
                 requests: ApiCounts {
                     level: API_LEVEL,
                     ..self.responder.requests
                 },
-                ..Figures::default()
+                ..HostStats::default()
             },
         };
         if hosts.is_empty() {
@@ -65,7 +65,7 @@ impl Front {
         }
     }
 
-    pub(super) fn note_figures(&mut self, number: u64, figures: Figures) {
+    pub(super) fn handle_host_stats(&mut self, number: u64, figures: HostStats) {
         let gathering = self.gatherings.remove(&number);
         let mut gathering = gathering.expect("a host answers each survey once");
         let sum = &mut gathering.sum;

@@ -25,7 +25,7 @@ use crate::catalog::{Catalog, Decision, Order, Placed, Placement};
 use crate::config::{AccountLimits, StreamConfig};
 use crate::consumer::Interest;
 use crate::errors::{ApiError, INVALID_JSON, STREAM_OFFLINE, STREAM_TOO_MANY_REQUESTS};
-use crate::host::messages::{Change, Forwarded, Question, ToFront, ToHost};
+use crate::host::messages::{Change, ForwardReason, Forwarded, ToFront, ToHost};
 use crate::ids::StreamId;
 use crate::interest::InterestId;
 use crate::stream::{Publication, Request, refusal};
@@ -262,7 +262,7 @@ impl Front {
                     placed.requests_away -= 1;
                 }
             }
-            ToFront::Surveyed(number, figures) => self.note_figures(number, *figures),
+            ToFront::Surveyed(number, figures) => self.handle_host_stats(number, *figures),
             ToFront::GivenUp(id, name) => self.given_up.push((id, name)),
             ToFront::AnswersFor(id, origin) => self.note_sharing_mirror((from, id), origin),
             ToFront::Taken(bytes) => self.forwarded_bytes -= bytes,
@@ -281,7 +281,7 @@ impl Front {
                 self.catalog.remove(&name);
                 self.placement.remove(&name);
             }
-            Unconfirmed::Update(old) if !is_made => self.catalog.take_back(*old),
+            Unconfirmed::Update(old) if !is_made => self.catalog.revert_update(*old),
             Unconfirmed::Move(name, to) => {
                 if is_made {
                     self.placement.relocate(&name, to);
@@ -316,7 +316,7 @@ impl Front {
         self.responder.requests.total += u64::from(returned.is_none() && call.is_counted());
     }
 
-    fn ask(&mut self, stream: Placed, question: Question, request: Forwarded) {
+    fn ask(&mut self, stream: Placed, question: ForwardReason, request: Forwarded) {
         self.forwarded_bytes += request.message.size();
         let message = ToHost::Ask(stream.id, question, request);
         self.outbox.push_back((stream.host, message));
@@ -338,10 +338,10 @@ impl Front {
             if let Some(placed) = self.placement.get_mut(call.stream, placed.id) {
                 placed.requests_away += 1;
             }
-            return self.ask(placed, Question::Load, request);
+            return self.ask(placed, ForwardReason::Load, request);
         }
         if call.handler() == Handler::Host {
-            return self.ask(placed, Question::Request, request);
+            return self.ask(placed, ForwardReason::Request, request);
         }
         match self.catalog.offline().get(call.stream) {
             Some(&why) if needs_files => self.refuse(call, &request, STREAM_OFFLINE.with(why)),
@@ -383,7 +383,7 @@ impl Front {
                 self.review_sharing(call.stream);
             }
             Decision::Order(Order::Show(name)) => {
-                self.ask(self.placed(&name), Question::Show, forwarded);
+                self.ask(self.placed(&name), ForwardReason::Show, forwarded);
             }
             Decision::Order(Order::Update(config)) => {
                 let unconfirmed = Unconfirmed::Update(old.expect("the catalog has the stream"));

@@ -25,14 +25,14 @@ impl Front {
             None => self.sharing_mirrors.remove(&mirror),
         };
         if let Some(name) = changed {
-            self.tell_sharing(&name);
+            self.send_sharing_update(&name);
         }
     }
 
     /// Handles a stream's arrival at a host, where it starts outside the queue group.
     pub(super) fn review_sharing(&mut self, name: &str) {
         if self.has_sharing_mirror(name) {
-            self.tell_sharing(name);
+            self.send_sharing_update(name);
         }
     }
 
@@ -40,7 +40,7 @@ impl Front {
         self.sharing_mirrors.values().any(|origin| origin == name)
     }
 
-    fn tell_sharing(&mut self, name: &str) {
+    fn send_sharing_update(&mut self, name: &str) {
         // A moving stream is notified when its move ends.
         let moves = matches!(&self.unconfirmed, Some(Unconfirmed::Move(own, _)) if own == name);
         if let Some(placed) = self.placement.get(name).filter(|_| !moves) {

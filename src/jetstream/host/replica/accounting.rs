@@ -179,7 +179,7 @@ impl StreamReplica {
 }
 
 impl Replicas {
-    pub(super) fn tell_figures(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
+    pub(super) fn report_usage(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
         let now = context.responder.time.now;
         let accounts = &mut context.cluster_mut().accounts;
         if accounts.tell_at.take_if(|at| *at <= now).is_none() {

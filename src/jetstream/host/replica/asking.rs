@@ -135,7 +135,7 @@ impl Replicas {
             return;
         }
         if role == Role::Orphans {
-            return context.take_orphan(key, message);
+            return context.handle_orphaned_request(key, message);
         }
         if !messages::is_control(bytes) {
             if let Some(frame) = Frame::read(bytes) {
@@ -151,7 +151,9 @@ impl Replicas {
             Some(ToReplica::Request(asked)) if *asked.account == *context.responder.account => {
                 let id = streams[key].id;
                 let now = context.responder.time.now;
-                if let Some(asked) = self.try_asked(streams, context, id, asked, now, clients) {
+                if let Some(asked) =
+                    self.try_handle_request(streams, context, id, asked, now, clients)
+                {
                     context.relay().put_off(id, asked, now);
                 }
             }
@@ -159,7 +161,7 @@ impl Replicas {
                 number,
                 from,
                 with_info,
-            }) => self[key].take_survey(&mut streams.view(key, context), number, from, with_info),
+            }) => self[key].handle_survey(&mut streams.view(key, context), number, from, with_info),
             Some(ToReplica::Pulls {
                 term,
                 replies,
@@ -211,14 +213,16 @@ impl Replicas {
             return;
         }
         for (id, asked, since) in std::mem::take(pending).waiting {
-            if let Some(asked) = self.try_asked(streams, context, id, asked, since, clients) {
+            if let Some(asked) =
+                self.try_handle_request(streams, context, id, asked, since, clients)
+            {
                 context.relay().put_off(id, asked, since);
             }
         }
     }
 
     /// Passes a request to its stream. Returns the request if it must wait.
-    fn try_asked(
+    fn try_handle_request(
         &mut self,
         streams: &mut StreamTable,
         context: &mut HostContext,
@@ -266,10 +270,12 @@ impl Replicas {
         }
         let cluster = self[key].describe_for(&streams.view(key, context), asked.origin);
         if let Some(open) = streams[key].as_open_mut() {
-            open.stream.show_cluster(cluster);
+            open.stream.set_cluster_info(cluster);
         }
         if revised < asked.revision {
-            context.relay().refuse_asked(&asked, CLUSTER_NOT_AVAILABLE);
+            context
+                .relay()
+                .reject_request(&asked, CLUSTER_NOT_AVAILABLE);
             return None;
         }
         if asked.revision > 0 {
@@ -299,7 +305,7 @@ impl Replicas {
                     let answer = api::answer(call.answer, Ok(Success::DONE));
                     context.relay().pass_answer(&asked, &answer, false);
                 }
-                Err(error) => context.relay().refuse_asked(&asked, error),
+                Err(error) => context.relay().reject_request(&asked, error),
             }
             return None;
         } else if is_for_stream(&call) {
@@ -456,7 +462,7 @@ impl Relay<'_> {
     /// Rejects all pending requests, because the server is stopping.
     pub(super) fn refuse_pending(&mut self) {
         for (_, asked, _) in std::mem::take(&mut self.cluster.pending).waiting {
-            self.refuse_asked(&asked, CLUSTER_NOT_AVAILABLE);
+            self.reject_request(&asked, CLUSTER_NOT_AVAILABLE);
         }
     }
 
@@ -465,7 +471,7 @@ impl Relay<'_> {
         self.responder.answer(&pull.reply.0, status.as_bytes(), b"");
     }
 
-    fn refuse_asked(&mut self, asked: &ClientRequest, error: ApiError) {
+    fn reject_request(&mut self, asked: &ClientRequest, error: ApiError) {
         if asked.pull_of.is_some() {
             self.end_pull(asked);
         } else if let Some(call) = Call::of(asked.subject.as_bytes()) {
@@ -477,7 +483,7 @@ impl Relay<'_> {
         let now = self.responder.time.now;
         let pending = &mut self.cluster.pending;
         if pending.bytes + asked.bytes() > PENDING_BYTES_MAX {
-            return self.refuse_asked(&asked, STREAM_TOO_MANY_REQUESTS);
+            return self.reject_request(&asked, STREAM_TOO_MANY_REQUESTS);
         }
         pending.bytes += asked.bytes();
         pending.look_at.get_or_insert_with(|| now.after(LOOK_EVERY));

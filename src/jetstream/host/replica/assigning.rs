@@ -46,7 +46,7 @@ impl Replicas {
                 cluster.known_peers = known_peers;
                 for (_, key) in streams.by_id(None) {
                     if let Some(member) = &mut self[key].member {
-                        member.group.look_around(now);
+                        member.group.handle_peers_changed(now);
                         context.scheduler.busy.add(key);
                     }
                 }
@@ -93,7 +93,7 @@ impl Replicas {
                         // Another server may already be leader, and may have received the same
                         // messages.
                         self[key].set_serving(&mut streams.view(key, context), false);
-                        self[key].make_way(context, Vec::new());
+                        self[key].finish_resignation(context, Vec::new());
                     }
                     self.end(streams, context, key, None);
                 }
@@ -201,8 +201,8 @@ impl Replicas {
                         to,
                         b"",
                         &api::answer(
-                            api::RESTORE_ANSWER,
-                            Err::<api::RestoreShown, _>(error.clone()),
+                            api::RESTORE_RESPONSE_TYPE,
+                            Err::<api::RestoreResponse, _>(error.clone()),
                         ),
                     );
                 }
@@ -387,7 +387,9 @@ impl StreamReplica {
             .as_mut()
             .filter(|_| stream.wanted != self.assignment.wanted)
         {
-            member.group.look_around(view.context.responder.time.now);
+            member
+                .group
+                .handle_peers_changed(view.context.responder.time.now);
             if member.group.is_leader() {
                 member.group.invite(&stream.wanted);
             }

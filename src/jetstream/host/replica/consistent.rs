@@ -67,10 +67,10 @@ impl ConsistentGets {
         }
         self.take_answer(group);
         if self.need_round()
-            && let Some(round) = group.ask_for_read_index(now)
+            && let Some(round) = group.request_read_index(now)
         {
             self.rounds.push_back((round, self.end()));
-            group.answer_questions(now);
+            group.respond_to_read_requests(now);
             self.take_answer(group);
         }
     }
@@ -105,7 +105,7 @@ impl ConsistentGets {
 impl StreamReplica {
     /// Queues a direct get for a stream with consistent reads. Returns `false` if the stream can
     /// respond immediately, because it has never had another replica.
-    pub(super) fn put_off_consistent_get(
+    pub(super) fn defer_consistent_get(
         &mut self,
         view: &mut StreamView<'_>,
         get: &Publication<'_>,
@@ -151,7 +151,7 @@ impl StreamReplica {
         clients: &mut dyn Interest,
     ) -> Now {
         if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
-            (replica.group).answer_questions(view.context.responder.time.now);
+            (replica.group).respond_to_read_requests(view.context.responder.time.now);
         }
         let Some(mut gets) = self.consistent_gets.take() else {
             return Now::NEVER;

@@ -69,9 +69,9 @@ impl StreamReplica {
             && replica.group.can_propose()
             && replica.group.term() == self.lead.term
             && let Some(stream) = view.slot.recovered_stream()
-            && !stream.is_amid_change()
+            && !stream.has_change_in_progress()
         {
-            stream.note_positions();
+            stream.save_positions();
             replica.close_entry(stream.log_mut(), view.context.responder.time.now);
         }
     }
@@ -245,7 +245,7 @@ impl StreamReplica {
             self.resign(view);
             return Rest::More;
         }
-        stream.note_positions();
+        stream.save_positions();
         let is_leaving = stream.role() == Role::Leaving;
         let is_awaited = is_leaving
             || view.context.scheduler.is_closing
@@ -253,15 +253,15 @@ impl StreamReplica {
             || !self.surveys.is_empty()
             || self.repairs.as_ref().is_some_and(|it| it.awaits_commit())
             || stream.log().durable() < self.lead.revised.1;
-        let is_amid_change = stream.is_amid_change();
-        let is_news = replica.lead(stream.log_mut(), is_awaited, is_amid_change, now);
+        let has_change_in_progress = stream.has_change_in_progress();
+        let is_news = replica.lead(stream.log_mut(), is_awaited, has_change_in_progress, now);
         if let Some((next, until)) = self.lead.handover {
             let log = stream.log();
             let is_committed = log.replication().is_none_or(|it| !it.has_uncommitted());
             let is_done =
                 log.durable() == log.end() && is_committed && !is_news && !stream.has_answers();
             if is_done && is_drained || until <= now {
-                view.tell_of_consumers(clients);
+                view.publish_consumer_advisories(clients);
                 self.resign(view);
                 self.member
                     .iter_mut()
@@ -346,7 +346,7 @@ impl StreamReplica {
         let (consumers, waiting) = stream.resign();
         view.context.deletions.add_consumers(consumers);
         pulls.extend(waiting);
-        self.make_way(view.context, pulls);
+        self.finish_resignation(view.context, pulls);
         if !stream
             .log()
             .replication()
@@ -385,7 +385,7 @@ impl StreamReplica {
                 stream.log_mut(),
                 view.context.rng.next_u64(),
             )));
-            return view.follow_state();
+            return view.sync_subscriptions();
         };
         let State::Open(open) = slot.take_state() else {
             unreachable!("it is open");
@@ -403,7 +403,7 @@ impl StreamReplica {
         view.context.usage.forget(view.key, &open);
         view.context.usage.storage_changes(0, bytes);
         view.context.deletions.add_log(open.stream.end().0);
-        view.follow_state();
+        view.sync_subscriptions();
     }
 
     /// Runs one slice of a memory stream's rollback.
@@ -626,7 +626,7 @@ impl StreamReplica {
             is_serving || is_ready && self.has_caught_up && slot.recovered_stream().is_some();
         if serves_reads != slot.serves_reads {
             slot.serves_reads = serves_reads;
-            view.follow_state();
+            view.sync_subscriptions();
         }
         if is_serving == view.slot.is_serving {
             return;
@@ -692,7 +692,7 @@ impl StreamReplica {
             requests = Vec::new();
         }
         view.subscribe_as_leader(&subjects, has_acks);
-        view.follow_state();
+        view.sync_subscriptions();
         // This comes last, so that a server that finds the leader already knows its subjects.
         view.context.interests.set_in(
             InterestKind::System,
@@ -717,7 +717,7 @@ impl Replicas {
                 .recovered_stream()
                 .filter(|it| it.log().is_leading())
             {
-                stream.dispatcher().note_consumers();
+                stream.dispatcher().save_consumers();
 
                 self[key].run(&mut streams.view(key, context), clients);
             }

@@ -73,7 +73,7 @@ use trunkline_consensus::link::Address;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Body, Frame, RaftLog, Saved};
 use trunkline_log::{Position, Rollback};
-use trunkline_wal::{News, Update};
+use trunkline_wal::{MemberEvent, Update};
 
 pub(super) use context::ClusterContext;
 pub use frames::frame_subject;
@@ -309,8 +309,8 @@ impl StreamReplica {
             let mut rest = self.run_stage(view);
             wake = self.run_repairs(view, &mut rest);
             rest = rest.or(self.run_member(view, clients));
-            self.keep_to_room(view);
-            wake = wake.min(self.tell_catalog(view, clients));
+            self.enforce_capacity(view);
+            wake = wake.min(self.report_to_meta_leader(view, clients));
             self.update_subscriptions(view, clients);
             wake = wake.min(self.compare_definitions(view));
             wake = wake.min(self.watch_stall(view));
@@ -424,11 +424,11 @@ impl StreamReplica {
     }
 
     /// Handles an event from the write-ahead log about this replica's member.
-    pub(super) fn hear_wal(&mut self, view: &mut StreamView<'_>, news: News) {
+    pub(super) fn hear_wal(&mut self, view: &mut StreamView<'_>, news: MemberEvent) {
         if let Some(raft_log) = self.raft_log() {
             raft_log.hear(news);
         }
-        if let (News::Store, Some(open)) = (news, view.slot.as_open_mut()) {
+        if let (MemberEvent::Store, Some(open)) = (news, view.slot.as_open_mut()) {
             open.flush_soon();
         }
         view.context.scheduler.busy.add(view.key);

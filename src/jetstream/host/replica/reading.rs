@@ -52,7 +52,7 @@ impl Reads {
 
 impl StreamReplica {
     /// Queues a direct get if it must wait for entries. Returns whether it was queued.
-    pub(in crate::host) fn put_off_read(
+    pub(in crate::host) fn defer_direct_get(
         &mut self,
         view: &mut StreamView<'_>,
         get: &Publication<'_>,
@@ -60,7 +60,7 @@ impl StreamReplica {
         let open = view.slot.as_open();
         let now = view.context.responder.time.now;
         if open.is_some_and(|it| it.stream.has_consistent_reads()) {
-            return self.put_off_consistent_get(view, get);
+            return self.defer_consistent_get(view, get);
         }
         let open = open.filter(|it| it.stream.role() == Role::Following);
         let Some(applied) = open.map(|it| it.stream.log().applied().index) else {

@@ -135,7 +135,7 @@ impl Replicas {
         let mut placeholder = StreamReplica::new(Arc::clone(&expected.assignment), Stage::Alone);
         view.slot.serves_reads = expected.serves_reads;
         placeholder.set_serving(view, expected.is_serving);
-        view.follow_state();
+        view.sync_subscriptions();
         self.attach(view.context, view.key, placeholder);
     }
 
@@ -184,7 +184,7 @@ impl Replicas {
         if let Some(member) = &mut replica.member
             && !Arc::ptr_eq(&known_peers, view.context.known_peers())
         {
-            member.group.look_around(now);
+            member.group.handle_peers_changed(now);
         }
         let cluster = view.context.cluster_mut();
         cluster.waiting_gets_bytes += replica.waiting_gets_bytes();

@@ -106,7 +106,7 @@ impl Replicas {
             context.run_retirements(clients);
             self.create_missing(streams, context);
             self.run_pending(streams, context, clients);
-            self.tell_figures(streams, context);
+            self.report_usage(streams, context);
             self.scrub.run(streams, context);
         }
     }

@@ -23,7 +23,7 @@ use crate::host::context::HostContext;
 use crate::host::interests::{InterestKind, Role};
 use crate::host::view::StreamView;
 use crate::interest::InterestId;
-use crate::stream::{Publication, outcome_unknown, publish_refusal, refusal};
+use crate::stream::{Publication, outcome_unknown, publish_error_ack, refusal};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -191,7 +191,7 @@ impl StreamReplica {
         self.retirement = Some(key);
         let is_alone = group.is_none_or(|it| it.is_leader() && it.term() == self.lead.term);
         let own = all.all.entry(key).or_default();
-        own.unknown = publish_refusal(stream.name(), &outcome_unknown());
+        own.unknown = publish_error_ack(stream.name(), &outcome_unknown());
         own.alone_until = if is_alone { now.after(ALONE_MAX) } else { now };
         own.leader = leader;
         own.heard_at = now;
@@ -209,7 +209,11 @@ impl StreamReplica {
 
     /// Records that the stream has resigned, so another server may serve it. `pulls` are ended once
     /// that happens.
-    pub(super) fn make_way(&self, context: &mut HostContext, mut pulls: Vec<ReplySubject>) {
+    pub(super) fn finish_resignation(
+        &self,
+        context: &mut HostContext,
+        mut pulls: Vec<ReplySubject>,
+    ) {
         let all = &mut context.cluster_mut().retirements.all;
         if let Some(own) = self.retirement.and_then(|key| all.get_mut(&key)) {
             own.alone_until = Now::ZERO;
@@ -229,7 +233,7 @@ impl HostContext {
         self.cluster.as_ref()?.retirements.ended.get(&id).copied()
     }
 
-    pub(in crate::host) fn take_orphan(&mut self, key: u32, orphan: &Publication<'_>) {
+    pub(in crate::host) fn handle_orphaned_request(&mut self, key: u32, orphan: &Publication<'_>) {
         let Some(subject) = orphans::original(orphan.subject.as_bytes()).and_then(Subject::new)
         else {
             return;
@@ -242,11 +246,11 @@ impl HostContext {
             None if read_ack(&usual).is_some() => Role::Acks,
             None => Role::Messages,
         };
-        self.take_retired((key, role), &Publication { subject, ..*orphan });
+        self.handle_retired_message((key, role), &Publication { subject, ..*orphan });
     }
 
     /// Responds to a message that was in flight when its stream stopped serving.
-    pub(in crate::host) fn take_retired(
+    pub(in crate::host) fn handle_retired_message(
         &mut self,
         (key, role): (u32, Role),
         message: &Publication<'_>,
@@ -260,7 +264,7 @@ impl HostContext {
         let is_alone = now < own.alone_until;
         match role {
             Role::Requests => match messages::read(message.payload) {
-                Some(ToReplica::Request(asked)) => self.take_late_request(key, asked, is_alone),
+                Some(ToReplica::Request(asked)) => self.handle_late_request(key, asked, is_alone),
                 _ => self.responder.meter.count(price::OPERATION),
             },
             _ if message.reply.is_empty() => {}
@@ -276,7 +280,7 @@ impl HostContext {
         }
     }
 
-    fn take_late_request(&mut self, key: u32, asked: Box<ClientRequest>, is_alone: bool) {
+    fn handle_late_request(&mut self, key: u32, asked: Box<ClientRequest>, is_alone: bool) {
         if asked.pull_of.is_some() {
             return self.end_pull_later(Some(key), asked.reply.0.into());
         }

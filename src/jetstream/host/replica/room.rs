@@ -21,7 +21,7 @@ impl StreamReplica {
 
     /// Updates the stream's claim on the servers' free space, and sets how much its member may
     /// accept.
-    pub(super) fn keep_to_room(&mut self, view: &mut StreamView<'_>) {
+    pub(super) fn enforce_capacity(&mut self, view: &mut StreamView<'_>) {
         let me = view.context.known_peers().me;
         let capacity = &view.context.responder.server.capacity;
         let mut group = self.member.as_mut().map(|it| &mut it.group);

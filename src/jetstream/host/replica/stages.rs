@@ -60,16 +60,16 @@ impl StreamReplica {
                 self.member = Some(joiner(view, stream.group))
             }
             Stage::Alone | Stage::Stale(..) if must_found => return self.found(view),
-            Stage::Alone if stream.group > 0 => self.go_stale(view, None),
+            Stage::Alone if stream.group > 0 => self.become_stale(view, None),
             Stage::Founding(group) => {
                 let group = *group;
                 match slot.recovered_stream() {
-                    _ if group != stream.group => self.go_stale(view, None),
+                    _ if group != stream.group => self.become_stale(view, None),
                     Some(own) if own.log().stored().group == group => {
                         self.begin_group(view, group);
                     }
                     Some(own) if own.log().is_leading() => {
-                        own.note_positions();
+                        own.save_positions();
                         own.log_mut().widen_first_entry();
                         return Rest::Reading;
                     }
@@ -94,9 +94,9 @@ impl StreamReplica {
                 }
                 return rest;
             }
-            Stage::Member if own_group != Some(stream.group) => self.go_stale(view, None),
+            Stage::Member if own_group != Some(stream.group) => self.become_stale(view, None),
             Stage::Member => match self.fault_of_member(view) {
-                Some(why) => self.go_stale(view, Some(why)),
+                Some(why) => self.become_stale(view, Some(why)),
                 None => return Rest::Idle,
             },
             Stage::Opening(_) | Stage::Alone | Stage::Stale(..) => return Rest::Idle,
@@ -165,13 +165,13 @@ impl StreamReplica {
                     .for_each(|it| it.group.advance(view.context.responder.time.now));
                 let damage = has_holes.then_some("its Raft log is damaged");
                 if let Some(why) = damage.or_else(|| self.fault_of_member(view)) {
-                    self.go_stale(view, Some(why));
+                    self.become_stale(view, Some(why));
                 } else if self.founded != self.assignment.group {
                     // Before the restart, it may have promised to take no part in its group.
-                    self.go_stale(view, None);
+                    self.become_stale(view, None);
                 }
             }
-            None => self.go_stale(view, Some("its Raft log is damaged or missing")),
+            None => self.become_stale(view, Some("its Raft log is damaged or missing")),
         }
     }
 
@@ -229,7 +229,7 @@ impl StreamReplica {
     }
 
     /// Gives up the current member, if any, and asks to join under a new id.
-    fn go_stale(&mut self, view: &mut StreamView<'_>, fault: Option<&str>) {
+    fn become_stale(&mut self, view: &mut StreamView<'_>, fault: Option<&str>) {
         self.resign(view);
         if let Some(why) = fault {
             let what = format!("gets a new copy from its other replicas: {why}");
@@ -343,7 +343,7 @@ impl StreamReplica {
             raft_log,
             view.context.rng.next_u64(),
         );
-        group.begin_alone(now);
+        group.campaign_as_sole_voter(now);
         group.invite(&self.assignment.wanted);
         if view
             .slot
@@ -357,7 +357,7 @@ impl StreamReplica {
     }
 
     /// Sends the replica's status or report to the meta leader. Returns when to send again.
-    pub(super) fn tell_catalog(
+    pub(super) fn report_to_meta_leader(
         &mut self,
         view: &mut StreamView<'_>,
         clients: &mut dyn Interest,

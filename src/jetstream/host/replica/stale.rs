@@ -43,12 +43,12 @@ const FORK_TOLD_FOR: Duration = Duration::from_secs(5);
 
 /// Applies only the messages and removals in entries. After a hole, a state change could depend on
 /// changes that were lost.
-struct BehindHole<'a> {
+struct AfterHole<'a> {
     stream: &'a mut Stream,
     lost: &'a mut Vec<(Sequence, Sequence)>,
 }
 
-impl StateMachine for BehindHole<'_> {
+impl StateMachine for AfterHole<'_> {
     fn log(&mut self) -> &mut Log {
         self.stream.log_mut()
     }
@@ -143,7 +143,7 @@ impl Stale {
         }
         let lost = &mut self.lost_in_holes;
         let rest = if self.has_passed_hole {
-            earlier.apply_up_to(last, &mut BehindHole { stream, lost })
+            earlier.apply_up_to(last, &mut AfterHole { stream, lost })
         } else {
             earlier.apply_up_to(last, stream)
         };

@@ -29,7 +29,7 @@ const CONFIRM_WITHIN: Duration = Duration::from_millis(1500);
 const WAITING_MAX: usize = 256;
 
 impl StreamReplica {
-    pub(super) fn take_survey(
+    pub(super) fn handle_survey(
         &mut self,
         view: &mut StreamView<'_>,
         number: u64,
@@ -42,10 +42,10 @@ impl StreamReplica {
         let has_room = self.surveys.len() < WAITING_MAX;
         let log = slot.recovered_stream().map(|stream| stream.log_mut());
         let Some(log) = log.filter(|log| with_info && is_serving && log.is_replicated()) else {
-            return self.tell_surveyed(view, number, from, with_info.then_some(is_serving));
+            return self.send_survey_response(view, number, from, with_info.then_some(is_serving));
         };
         if !has_room {
-            return self.tell_surveyed(view, number, from, Some(false));
+            return self.send_survey_response(view, number, from, Some(false));
         }
         log.confirm_lead();
         let survey = Survey {
@@ -80,13 +80,13 @@ impl StreamReplica {
                 return until;
             }
             self.surveys.pop_front();
-            self.tell_surveyed(view, number, from, Some(is_confirmed));
+            self.send_survey_response(view, number, from, Some(is_confirmed));
         }
     }
 
     /// Sends the response to a survey. `names_leader` is `None` if only the stream's usage was
     /// requested.
-    fn tell_surveyed(
+    fn send_survey_response(
         &self,
         view: &mut StreamView<'_>,
         number: u64,

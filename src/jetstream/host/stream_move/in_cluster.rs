@@ -29,7 +29,7 @@ impl Moves {
 
 impl StreamHost {
     /// Handles a command from the coordinator.
-    pub(in crate::host) fn take_command(
+    pub(in crate::host) fn handle_coordinator_command(
         &mut self,
         command: HostCommand,
         clients: &mut dyn Interest,

@@ -154,7 +154,7 @@ impl Moves {
         if let Some(log) = slot.as_open_mut().map(|open| open.stream.log_mut())
             && log.is_early()
             && !log.is_replicated()
-            && log.files().has_batch_out()
+            && log.files().has_batch_in_flight()
         {
             log.require_flush();
         }
@@ -170,7 +170,7 @@ impl Moves {
         let slot = &streams[key];
         let leaving = self.leaving.get_mut(&key).expect("it is leaving");
         let log = slot.as_open().map(|open| open.stream.log());
-        let needs_sync = log.is_some_and(|log| log.files().has_unflushed_answers());
+        let needs_sync = log.is_some_and(|log| log.files().has_unsynced_acks());
         if slot.orders_out > 0 || needs_sync || leaving.stage != Stage::Writing {
             return;
         }
@@ -345,7 +345,7 @@ impl Moves {
         streams.forget_name(context, key);
         context.usage.hand_over(key, &mut open);
         context.interests.set((key, Role::Messages), &[]);
-        streams.view(key, context).follow_state();
+        streams.view(key, context).sync_subscriptions();
         streams.remove(context, key);
         self.left += 1;
         self.gates.push_back(Gate::Remove { stream: id });

@@ -104,12 +104,12 @@ impl PublishAcks {
 
     /// Returns the payload of an error ack.
     pub(in crate::stream) fn refusal(&self, error: &ApiError) -> Vec<u8> {
-        publish_refusal(&self.stream, error)
+        publish_error_ack(&self.stream, error)
     }
 }
 
 /// Returns the payload of an error ack from the named stream.
-pub(crate) fn publish_refusal(stream: &str, error: &ApiError) -> Vec<u8> {
+pub(crate) fn publish_error_ack(stream: &str, error: &ApiError) -> Vec<u8> {
     json::write(&Refusal {
         error,
         stream,

@@ -6,7 +6,7 @@
 
 use super::backlog::QueuedMessage;
 use super::{Declined, Target};
-use crate::advisory::Abandonment;
+use crate::advisory::AbandonReason;
 use crate::api::{Server, needs_higher_level};
 use crate::capacity::BatchPermit;
 use crate::errors::{self, ApiError};
@@ -24,7 +24,7 @@ pub(in crate::stream) struct AtomicBatches {
     /// No batch times out before this time.
     next_end: u64,
     /// Abandoned batches whose advisories have not been sent yet.
-    abandoned: VecDeque<(String, Abandonment)>,
+    abandoned: VecDeque<(String, AbandonReason)>,
 }
 
 /// The messages received so far for one batch.
@@ -66,7 +66,7 @@ impl AtomicBatches {
     }
 
     /// Queues an advisory for an abandoned batch.
-    fn abandon(&mut self, id: &[u8], reason: Abandonment) {
+    fn abandon(&mut self, id: &[u8], reason: AbandonReason) {
         if self.abandoned.len() < ABANDONED_MAX {
             let id = String::from_utf8_lossy(id).into_owned();
             self.abandoned.push_back((id, reason));
@@ -74,14 +74,14 @@ impl AtomicBatches {
     }
 
     /// Abandons the batches that have timed out.
-    pub(super) fn forget_old(&mut self, now: u64) {
+    pub(super) fn expire_old(&mut self, now: u64) {
         if self.next_time().is_none_or(|next| next > now) {
             return;
         }
         let old = self.open.iter().filter(|(_, batch)| batch.ends <= now);
         for id in old.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.take(&id);
-            self.abandon(&id, Abandonment::Timeout);
+            self.abandon(&id, AbandonReason::Timeout);
         }
         let ends = self.open.values().map(|batch| batch.ends);
         self.next_end = ends.min().unwrap_or(0);
@@ -180,7 +180,7 @@ impl AtomicBatches {
     }
 
     /// Takes the next abandoned batch's ID and reason.
-    pub(in crate::stream) fn next_abandoned(&mut self) -> Option<(String, Abandonment)> {
+    pub(in crate::stream) fn next_abandoned(&mut self) -> Option<(String, AbandonReason)> {
         let next = self.abandoned.pop_front();
         if next.is_none() {
             self.abandoned.shrink_to_fit();
@@ -209,11 +209,11 @@ impl AtomicBatches {
         let (reason, error) = if end == End::Invalid {
             return Err(errors::ATOMIC_PUBLISH_INVALID_COMMIT);
         } else if needs_higher_level(message.headers) {
-            (Abandonment::Unsupported, errors::REQUIRED_API_LEVEL)
+            (AbandonReason::Unsupported, errors::REQUIRED_API_LEVEL)
         } else if !is_next || (sequence == 1 && end == End::Empty) {
-            (Abandonment::Incomplete, errors::ATOMIC_PUBLISH_INCOMPLETE)
+            (AbandonReason::Incomplete, errors::ATOMIC_PUBLISH_INCOMPLETE)
         } else if is_too_large {
-            (Abandonment::Large, too_large())
+            (AbandonReason::Large, too_large())
         } else {
             return Ok(batch);
         };

@@ -64,7 +64,7 @@ type SavedBatch = (u64, Sequence, u64, u64, u64, bool);
 
 /// The parsed reply subject of a fast batch message.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::stream) struct Tag<'a> {
+pub(in crate::stream) struct FastBatchReply<'a> {
     pub(in crate::stream) batch: &'a [u8],
     every: u64,
     gaps_are_fine: bool,
@@ -85,7 +85,7 @@ enum Operation {
 /// A notification to the client of an open batch.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-enum Notice<'a> {
+enum FastBatchNotice<'a> {
     Ack {
         seq: u64,
         msgs: u64,
@@ -152,7 +152,7 @@ impl FastBatches {
         &mut self,
         server: &Server,
         message: &Publication<'_>,
-        tag: &Tag<'_>,
+        tag: &FastBatchReply<'_>,
     ) -> Result<FastBatch, ApiError> {
         let mut batch = match self.open.remove(tag.batch) {
             Some(batch) => batch,
@@ -174,7 +174,7 @@ impl FastBatches {
     }
 
     /// Starts a batch. Returns `None` if too many are open.
-    fn begin(&self, server: &Server, tag: &Tag<'_>) -> Option<FastBatch> {
+    fn begin(&self, server: &Server, tag: &FastBatchReply<'_>) -> Option<FastBatch> {
         let (per_stream, total) = server.limits.open_batches(OPEN_MAX);
         if self.open.len() as u64 >= per_stream {
             return None;
@@ -278,7 +278,7 @@ impl FastBatches {
     }
 
     /// Drops the batches that have timed out.
-    pub(super) fn forget_old(&mut self, now: u64) {
+    pub(super) fn expire_old(&mut self, now: u64) {
         if self.next_time().is_some_and(|next| next <= now) {
             let old = self.open.extract_if(.., |_, batch| batch.ends <= now);
             self.unsaved.extend(old.map(|(id, _)| id));
@@ -293,8 +293,8 @@ impl FastBatches {
     }
 }
 
-impl<'a> Tag<'a> {
-    fn read(reply: &'a [u8]) -> Option<Tag<'a>> {
+impl<'a> FastBatchReply<'a> {
+    fn read(reply: &'a [u8]) -> Option<FastBatchReply<'a>> {
         let mut tokens = reply.strip_suffix(SUFFIX)?.rsplit(|byte| *byte == b'.');
         let mut next = || std::str::from_utf8(tokens.next()?).ok();
         let operation: u8 = next()?.parse().ok()?;
@@ -316,7 +316,7 @@ impl<'a> Tag<'a> {
             (4, _) => Operation::Ping,
             _ => return None,
         };
-        Some(Tag {
+        Some(FastBatchReply {
             batch: next()?.as_bytes(),
             every,
             gaps_are_fine,
@@ -334,9 +334,10 @@ impl Target<'_> {
         message: &Publication<'_>,
         reply: &'a [u8],
         publish_headers: &PublishHeaders<'_>,
-    ) -> Result<Tag<'a>, Declined> {
-        let tag = Tag::read(reply);
-        let steers = |tag: &Tag<'_>| matches!(tag.operation, Operation::End | Operation::Ping);
+    ) -> Result<FastBatchReply<'a>, Declined> {
+        let tag = FastBatchReply::read(reply);
+        let steers =
+            |tag: &FastBatchReply<'_>| matches!(tag.operation, Operation::End | Operation::Ping);
         self.check_batched(message, publish_headers, !tag.as_ref().is_some_and(steers))?;
         if !self.config.allow_batched {
             return Err(errors::BATCH_PUBLISH_DISABLED.into());
@@ -356,11 +357,11 @@ impl FastBatches {
     pub(in crate::stream) fn advance(
         &self,
         batch: &mut FastBatch,
-        tag: &Tag<'_>,
+        tag: &FastBatchReply<'_>,
         client: &mut Notifier<'_>,
     ) -> Option<Next> {
         let next = batch.last + 1;
-        let gap = |seq| Notice::Gap {
+        let gap = |seq| FastBatchNotice::Gap {
             last_seq: next,
             seq,
         };
@@ -371,7 +372,7 @@ impl FastBatches {
                     return Some(Next::Over);
                 }
                 batch.last = tag.number;
-                if self.tell_progress(batch, client) {
+                if self.ack_progress_if_due(batch, client) {
                     return Some(Next::Open);
                 }
             }
@@ -400,7 +401,7 @@ impl FastBatches {
     pub(in crate::stream) fn settle(
         &self,
         batch: &mut FastBatch,
-        tag: &Tag<'_>,
+        tag: &FastBatchReply<'_>,
         stored: Result<Sequence, ApiError>,
         original: Option<Sequence>,
         client: &mut Notifier<'_>,
@@ -419,7 +420,7 @@ impl FastBatches {
                 let failure = failures::of_error(Outcome::RefusedPublish, &error);
                 client.replies.failures.add(failure);
                 let seq = tag.number;
-                client.notify(&Notice::Err { seq, error: &error });
+                client.notify(&FastBatchNotice::Err { seq, error: &error });
                 if !batch.gaps_are_fine || is_commit {
                     batch.last -= 1;
                     return Ok(Next::Over);
@@ -429,12 +430,12 @@ impl FastBatches {
         if is_commit {
             return Ok(Next::Over);
         }
-        self.tell_progress(batch, client);
+        self.ack_progress_if_due(batch, client);
         Ok(Next::Open)
     }
 
     /// Sends a progress ack if one is due. Returns whether it did.
-    fn tell_progress(&self, batch: &mut FastBatch, client: &mut Notifier<'_>) -> bool {
+    fn ack_progress_if_due(&self, batch: &mut FastBatch, client: &mut Notifier<'_>) -> bool {
         let steps = (batch.last - batch.told) / batch.every;
         if steps == 0 {
             return false;
@@ -455,13 +456,13 @@ impl FastBatches {
 
 impl Notifier<'_> {
     fn acknowledge(&mut self, batch: &FastBatch) {
-        self.notify(&Notice::Ack {
+        self.notify(&FastBatchNotice::Ack {
             seq: batch.told,
             msgs: batch.every,
         });
     }
 
-    fn notify(&mut self, notice: &Notice<'_>) {
+    fn notify(&mut self, notice: &FastBatchNotice<'_>) {
         if !self.to.is_empty() {
             self.replies
                 .answer(self.log, self.to, b"", &json::write(notice));
@@ -477,7 +478,7 @@ mod tests {
     fn a_reply_subject_says_what_a_message_is() {
         let tag = |rest: &str| {
             let reply = format!("_INBOX.x.{rest}.$FI");
-            Tag::read(reply.as_bytes()).map(|tag| {
+            FastBatchReply::read(reply.as_bytes()).map(|tag| {
                 (
                     String::from_utf8_lossy(tag.batch).into_owned(),
                     tag.every,

@@ -30,20 +30,20 @@ struct IdRange {
     /// The sequence and time of the run's first message.
     sequence: Sequence,
     time: u64,
-    ids: Vec<Known>,
+    ids: Vec<IdEntry>,
 }
 
 #[derive(Clone, Copy, Debug)]
 #[repr(C, packed(4))]
-struct Known {
-    short: Short,
+struct IdEntry {
+    short: IdFingerprint,
     /// The offsets from the run's first message: the sequence in the high bits, the time in the low
     /// `TIME_BITS`.
     distances: u64,
 }
 
 /// The fingerprint of an ID.
-type Short = [u32; 3];
+type IdFingerprint = [u32; 3];
 
 const RUN_IDS: u32 = 1024;
 
@@ -51,10 +51,10 @@ const RUN_IDS: u32 = 1024;
 /// window.
 const TIME_BITS: u32 = 42;
 
-const FORGOTTEN_AT_ONCE: usize = 1024;
+const EXPIRED_PER_CALL: usize = 1024;
 
 /// The memory used by an ID, including its share of the table, which is between half full and full.
-const ID_BYTES: usize = size_of::<Known>() + 16;
+const ID_BYTES: usize = size_of::<IdEntry>() + 16;
 
 /// Saved IDs start with the seed and with hashes of this text, which detect that another version
 /// uses a different hash function.
@@ -65,11 +65,11 @@ const PROBE: &[u8] =
                        widest loop of the function.";
 
 impl IdRange {
-    fn sequence_of(&self, known: Known) -> Sequence {
+    fn sequence_of(&self, known: IdEntry) -> Sequence {
         self.sequence.saturating_add(known.distances >> TIME_BITS)
     }
 
-    fn time_of(&self, known: Known) -> u64 {
+    fn time_of(&self, known: IdEntry) -> u64 {
         self.time.saturating_add(known.distances % (1 << TIME_BITS))
     }
 
@@ -134,13 +134,19 @@ impl MessageIds {
         (!is_old(run.time_of(known), window, now)).then_some(run.sequence_of(known))
     }
 
-    fn insert_short(&mut self, short: Short, sequence: Sequence, time: u64) {
+    fn insert_short(&mut self, short: IdFingerprint, sequence: Sequence, time: u64) {
         self.replace(self.key_of(short), short, sequence, time);
     }
 
     /// Adds an ID, superseding its previous entry `earlier`.
     #[inline]
-    fn replace(&mut self, earlier: Option<u32>, short: Short, sequence: Sequence, time: u64) {
+    fn replace(
+        &mut self,
+        earlier: Option<u32>,
+        short: IdFingerprint,
+        sequence: Sequence,
+        time: u64,
+    ) {
         if let Some(earlier) = earlier {
             self.latest.remove(hash_of(short), earlier);
         }
@@ -161,15 +167,15 @@ impl MessageIds {
         let ids = &mut self.runs[index].ids;
         let offset = u32::try_from(index * RUN_IDS as usize + ids.len());
         let offset = offset.expect("memory ends before the keys do");
-        ids.push(Known { short, distances });
+        ids.push(IdEntry { short, distances });
         let key = self.first_run_key().wrapping_add(offset);
         self.latest.insert(hash_of(short), key);
         self.count += 1;
     }
 
-    /// Drops up to [`FORGOTTEN_AT_ONCE`] IDs that are older than the window.
-    pub(in crate::stream) fn forget_old(&mut self, window: Nanos, now: u64) {
-        for _ in 0..self.count.min(FORGOTTEN_AT_ONCE) {
+    /// Drops up to [`EXPIRED_PER_CALL`] IDs that are older than the window.
+    pub(in crate::stream) fn expire_old(&mut self, window: Nanos, now: u64) {
+        for _ in 0..self.count.min(EXPIRED_PER_CALL) {
             let (run, known) = self.at(self.first_key);
             if !is_old(run.time_of(known), window, now) {
                 return;
@@ -226,18 +232,18 @@ impl MessageIds {
         self.first_key - self.first_key % RUN_IDS
     }
 
-    fn at(&self, key: u32) -> (&IdRange, Known) {
+    fn at(&self, key: u32) -> (&IdRange, IdEntry) {
         let run = &self.runs[(key.wrapping_sub(self.first_run_key()) / RUN_IDS) as usize];
         (run, run.ids[(key % RUN_IDS) as usize])
     }
 
-    fn key_of(&self, short: Short) -> Option<u32> {
+    fn key_of(&self, short: IdFingerprint) -> Option<u32> {
         let is_it = |key: u32| self.at(key).1.short == short;
         self.latest.find(hash_of(short), is_it)
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "it takes halves")]
-    fn short(&self, id: &[u8]) -> Short {
+    fn short(&self, id: &[u8]) -> IdFingerprint {
         let [one, other] = self.keys.each_ref().map(|key| key.hash_bytes(id));
         [(one >> 32) as u32, one as u32, (other >> 32) as u32]
     }
@@ -302,7 +308,7 @@ impl MessageIds {
         );
         let ids = run.ids[forgotten as usize..].iter();
         for known in ids.take_while(|known| run.sequence_of(**known) < end) {
-            let Known { short, distances } = *known;
+            let IdEntry { short, distances } = *known;
             out.extend_from_slice(short.map(u32::to_le_bytes).as_flattened());
             out.extend_from_slice(&distances.to_le_bytes());
         }
@@ -325,7 +331,7 @@ impl MessageIds {
         while !rest.is_empty() {
             let short = [take(rest)?, take(rest)?, take(rest)?].map(u32::from_le_bytes);
             let distances = u64::from_le_bytes(take(rest)?);
-            let known = Known { short, distances };
+            let known = IdEntry { short, distances };
             if !is_old(run.time_of(known), window, now) {
                 self.insert_short(short, run.sequence_of(known), run.time_of(known));
             }
@@ -339,7 +345,7 @@ fn take<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
 }
 
 /// The table uses the upper 32 bits of the hash.
-fn hash_of(short: Short) -> u64 {
+fn hash_of(short: IdFingerprint) -> u64 {
     u64::from(short[0]) << 32
 }
 
@@ -367,10 +373,10 @@ mod tests {
         assert_eq!(ids.find(b"a", window, 110), None);
         assert_eq!(ids.next_time(window), Some(110));
         ids.insert(b"a", 3, 110);
-        ids.forget_old(window, 114);
+        ids.expire_old(window, 114);
         assert_eq!(ids.find(b"a", window, 114), Some(3));
         assert_eq!(ids.find(b"b", window, 114), Some(2));
-        ids.forget_old(window, 1000);
+        ids.expire_old(window, 1000);
         assert_eq!((ids.runs.len(), ids.next_time(window)), (0, None));
     }
 
@@ -381,7 +387,7 @@ mod tests {
         let insert = |ids: &mut MessageIds, at: u64| ids.insert(&at.to_le_bytes(), at, at);
         let knows = |ids: &MessageIds, at: u64| ids.find(&at.to_le_bytes(), window, 3000).is_some();
         (1..=3000).for_each(|at| insert(&mut ids, at));
-        ids.forget_old(window, 3000);
+        ids.expire_old(window, 3000);
         ids.forget_from(1000);
         assert!((1..=3000).all(|at| knows(&ids, at) == (501..1000).contains(&at)));
         insert(&mut ids, 1000);
@@ -417,7 +423,7 @@ mod tests {
             duplicates += u32::from(known.is_some());
             ids.insert(&id, sequence, now);
             plain.insert(id, (sequence, now));
-            ids.forget_old(window, now);
+            ids.expire_old(window, now);
             if step % 9000 == 0 {
                 let mut again = MessageIds::with_saved_keys(ids.saved_keys()).expect("the keys");
                 let mut from = 0;

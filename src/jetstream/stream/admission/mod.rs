@@ -62,7 +62,7 @@ use trunkline_log::{Log, MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use view::View;
 
 pub(super) use acks::Accepted;
-pub(crate) use acks::publish_refusal;
+pub(crate) use acks::publish_error_ack;
 pub(super) use backlog::Backlog;
 pub(super) use batches::{Batch, BatchPosition, End};
 pub(super) use checked::Checked;
@@ -191,13 +191,13 @@ impl Admission {
     }
 
     /// Drops the IDs that have left the window, and the batches that have timed out.
-    pub(super) fn forget_old(&mut self, config: &StreamConfig, time: Moment) {
-        self.ids.forget_old(config.duplicate_window, time.wall);
-        self.atomic.forget_old(time.now.nanos());
-        self.fast.forget_old(time.now.nanos());
+    pub(super) fn expire_old(&mut self, config: &StreamConfig, time: Moment) {
+        self.ids.expire_old(config.duplicate_window, time.wall);
+        self.atomic.expire_old(time.now.nanos());
+        self.fast.expire_old(time.now.nanos());
     }
 
-    /// Returns the wall-clock time at which [`Admission::forget_old`] next has work. Batches time
+    /// Returns the wall-clock time at which [`Admission::expire_old`] next has work. Batches time
     /// out on the monotonic clock.
     pub(super) fn next_time(&self, config: &StreamConfig, time: Moment) -> Option<u64> {
         let date = |end: u64| {
@@ -336,7 +336,8 @@ impl Admission {
         message: &Publication<'a>,
         publish_headers: &'a PublishHeaders<'a>,
     ) -> Result<Checked<'a>, Declined> {
-        let checked = self.check_beside(target, message, publish_headers, &mut View::default())?;
+        let checked =
+            self.check_in_batch(target, message, publish_headers, &mut View::default())?;
         target.admit(checked.arrival(target.storage()).as_slice())?;
         self.check_last_id(target, publish_headers)?;
         Ok(checked)
@@ -358,7 +359,7 @@ impl Admission {
                     .with(header)
                     .into());
             }
-            all.push(self.check_beside(target, &message, publish_headers, &mut view)?);
+            all.push(self.check_in_batch(target, &message, publish_headers, &mut view)?);
             if view.bytes > (batch.bytes() + counters::BATCH_BYTES_MAX) as u64 {
                 return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM.into());
             }
@@ -369,7 +370,7 @@ impl Admission {
     }
 
     /// Checks a message as if those in `view` were already stored, and adds it to `view`.
-    fn check_beside<'a>(
+    fn check_in_batch<'a>(
         &self,
         target: &Target<'_>,
         message: &Publication<'a>,

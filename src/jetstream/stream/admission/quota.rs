@@ -86,7 +86,7 @@ struct Displaced<'a> {
 const VISITS_MAX: usize = 1 << 16;
 
 /// The number of visited messages that cost one step of a budget.
-const VISITS_A_STEP: usize = 4;
+const VISITS_PER_STEP: usize = 4;
 
 impl Target<'_> {
     /// Rejects messages, to be stored together, that the server or the account has no capacity for.
@@ -172,7 +172,7 @@ impl Target<'_> {
             (state.messages + arrivals.len() as u64).saturating_sub(messages_max),
             (state.bytes + bytes).saturating_sub(bytes_max),
         );
-        let steps = arrivals.len() * price::LOOK_UP + displaced.visits / VISITS_A_STEP;
+        let steps = arrivals.len() * price::LOOK_UP + displaced.visits / VISITS_PER_STEP;
         self.log.meter.count(steps);
         if displaced.is_unread && !displaced.is_over() {
             Err(Declined::Unread)
@@ -222,7 +222,7 @@ impl Displaced<'_> {
                 self.is_unread |= self.log.awaits_index();
                 return;
             };
-            self.visits += VISITS_A_STEP * price::NODE;
+            self.visits += VISITS_PER_STEP * price::NODE;
             self.messages += 1;
             self.bytes += bytes;
             self.up_to.insert(subject, sequence);

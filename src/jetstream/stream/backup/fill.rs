@@ -11,9 +11,11 @@
 //!   are replaced, because the update that opens the stream may come from the client of an earlier
 //!   session.
 
-use super::restore::{check_consumer, check_subject, failure, lack_of_room, room_in};
+use super::restore::{
+    check_consumer, check_subject, failure, insufficient_storage, remaining_capacity,
+};
 use super::{Backups, Transfers, lack_of_memory};
-use crate::api::{self, FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages};
+use crate::api::{self, FILL_RESPONSE_TYPE, FillOrder, FillRecord, FillShown, FoundMessages};
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
 use crate::consumer::{BackupProgress, ConsumerState, PortableProgress, Removal as Why};
 use crate::errors::{self, ApiError};
@@ -98,13 +100,17 @@ impl Transfers<'_> {
             found: None,
             ends_at: self.core.time.now.after(IDLE_MAX),
         }));
-        (self.core).answer(request.reply, b"", &api::answer(FILL_ANSWER, Ok(shown)));
+        (self.core).answer(
+            request.reply,
+            b"",
+            &api::answer(FILL_RESPONSE_TYPE, Ok(shown)),
+        );
         Ok(())
     }
 }
 
 impl Backups {
-    pub(super) fn take_fill_chunk(&mut self, stream: &mut Core, chunk: &Publication<'_>) {
+    pub(super) fn handle_fill_chunk(&mut self, stream: &mut Core, chunk: &Publication<'_>) {
         let is_current = |own: &&mut Box<Fill>| own.subject.as_bytes() == chunk.subject.as_bytes();
         let Some(own) = self.fill.as_mut().filter(is_current) else {
             return refuse(stream, chunk.reply, &failure("the session has ended"));
@@ -204,7 +210,7 @@ impl Fill {
             return Err(failure("the files cannot be written"));
         }
         let slice = stream.log.slice();
-        let room = room_in(stream, quota) * u64::from(quota.has_index);
+        let room = remaining_capacity(stream, quota) * u64::from(quota.has_index);
         let bytes_max = stream.log.bytes().saturating_add(room);
         while !target.follower.core.log.meter.has_reached(slice) {
             if let Some(kept) = self.kept.take() {
@@ -217,7 +223,7 @@ impl Fill {
             if missing as u64 > target.follower.core.allowance {
                 return Err(lack_of_memory());
             } else if missing as u64 > room.max(RECORD_BYTES_WITHOUT_ROOM) {
-                return Err(lack_of_room(target.follower.core));
+                return Err(insufficient_storage(target.follower.core));
             }
             self.answer_chunks_before(end, room, target.follower.core);
             let Some(record) = self.records.get(self.done..end) else {
@@ -292,7 +298,7 @@ impl Fill {
                 room,
                 ..FillShown::of(&stream.state())
             };
-            stream.answer(&to, b"", &api::answer(FILL_ANSWER, Ok(shown)));
+            stream.answer(&to, b"", &api::answer(FILL_RESPONSE_TYPE, Ok(shown)));
         }
     }
 }
@@ -325,7 +331,7 @@ impl FillTarget<'_> {
         check_subject(message.subject.as_bytes(), sequence)?;
         let bytes = message.headers.len() + message.payload.len();
         if stream.log.bytes() + bytes as u64 >= bytes_max {
-            return Err(lack_of_room(stream));
+            return Err(insufficient_storage(stream));
         }
         message.time = message.time.clamp(stream.log.last_time(), TIME_MAX);
         stream
@@ -391,7 +397,7 @@ impl FillTarget<'_> {
 const TIME_MAX: u64 = i64::MAX.cast_unsigned();
 
 fn refuse(stream: &mut Core, to: &[u8], error: &ApiError) {
-    let refusal = api::answer(FILL_ANSWER, Err::<api::Success, _>(error.clone()));
+    let refusal = api::answer(FILL_RESPONSE_TYPE, Err::<api::Success, _>(error.clone()));
     stream.inform(to, b"", &refusal);
 }
 

@@ -98,7 +98,7 @@ impl<'a> Transfers<'a> {
     }
 
     /// Handles a message received on a transfer's subscription.
-    pub fn take_for_transfer(
+    pub fn handle_transfer_message(
         &mut self,
         subscription: StreamSubscription,
         message: &Publication<'_>,
@@ -110,7 +110,7 @@ impl<'a> Transfers<'a> {
         };
         match subscription {
             StreamSubscription::Backup(number) => own.take_ack(number, time.now),
-            _ if own.restore.is_none() => own.take_fill_chunk(self.core, message),
+            _ if own.restore.is_none() => own.handle_fill_chunk(self.core, message),
             _ => own.take_chunk(self.core, message),
         }
     }

@@ -27,7 +27,7 @@ use trunkline_base::budget::price;
 use trunkline_log::{Change, Forgotten, Sequence};
 
 #[derive(Debug, Default)]
-pub(super) struct Older {
+pub(super) struct LegacyRestore {
     /// The stream's original name, on which the checksums depend.
     name: Option<String>,
     index: Option<Index>,
@@ -46,7 +46,7 @@ pub(super) struct Older {
 /// Maximum size of a `meta.inf`.
 const META_BYTES_MAX: usize = 1 << 20;
 
-impl Older {
+impl LegacyRestore {
     pub(super) fn take_file(
         &mut self,
         content: &mut Content,

@@ -7,23 +7,23 @@ use std::time::Duration;
 const SILENCE_MIN: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// The link speed assumed until the client has shown its actual pace.
-const NARROW_BYTES_A_SECOND: u32 = 16 << 10;
+const SLOW_LINK_BYTES_PER_SECOND: u32 = 16 << 10;
 /// The timeout is this multiple of the client's longest pause so far.
 const PAUSE_FACTOR: u32 = 3;
 
 /// The adaptive timeout for the client of one transfer.
 #[derive(Debug)]
-pub(super) struct Patience {
+pub(super) struct TransferTimeout {
     /// The timeout for the first chunk.
     first: Duration,
     longest_pause: Option<Duration>,
 }
 
-impl Patience {
-    pub(super) fn for_chunks_of(bytes: usize) -> Patience {
+impl TransferTimeout {
+    pub(super) fn for_chunks_of(bytes: usize) -> TransferTimeout {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        Patience {
-            first: SILENCE_MIN + Duration::from_secs(bytes.into()) / NARROW_BYTES_A_SECOND,
+        TransferTimeout {
+            first: SILENCE_MIN + Duration::from_secs(bytes.into()) / SLOW_LINK_BYTES_PER_SECOND,
             longest_pause: None,
         }
     }

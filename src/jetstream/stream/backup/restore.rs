@@ -4,11 +4,13 @@
 //! chunk is acknowledged once it has been parsed, provided that the disk keeps up. The final
 //! response waits until everything is durable.
 
-use super::older::Older;
-use super::patience::Patience;
+use super::older::LegacyRestore;
+use super::patience::TransferTimeout;
 use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers};
 use crate::advisory::Transfer;
-use crate::api::{self, BackupState, CREATION_ANSWER, InfoRequest, Kind, RestoreShown, Success};
+use crate::api::{
+    self, BackupState, CREATE_RESPONSE_TYPE, InfoRequest, Kind, RestoreResponse, Success,
+};
 use crate::backup::{Entry, Next, Reader};
 use crate::config::{Storage, is_asset_name};
 use crate::consumer::config::{self, ConsumerConfig};
@@ -21,7 +23,7 @@ use crate::stream::core::Core;
 use crate::stream::follower::Follower;
 use crate::stream::readers::Show;
 use crate::stream::saved::STREAM;
-use crate::stream::sourcing::Learned;
+use crate::stream::sourcing::LearnedPositions;
 use crate::stream::{OutboundMessage, Publication, Quota, Rest, StreamEffect, StreamSubscription};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -36,7 +38,7 @@ pub(super) struct Restore {
     reader: Reader,
     content: Content,
     /// Set if the backup comes from nats-server 2.14 or older.
-    older: Option<Box<Older>>,
+    older: Option<Box<LegacyRestore>>,
     /// The reply subjects of the unacknowledged chunks. Once the final, empty chunk has arrived,
     /// its reply subject is the last.
     owed: Vec<Vec<u8>>,
@@ -44,7 +46,7 @@ pub(super) struct Restore {
     /// Since when the server has been waiting for the client. `Now::NEVER` while the client waits
     /// for the server.
     idle_since: Now,
-    patience: Patience,
+    patience: TransferTimeout,
     start: Time,
     bytes: u64,
 }
@@ -64,7 +66,7 @@ enum Step {
 pub(in crate::stream) enum RestoreProgress {
     Slice(Rest),
     /// The stream is complete. It must create its feeds at these positions, and start leading.
-    Whole(Learned),
+    Whole(LearnedPositions),
     /// The stream is serving. It must send this response to the client.
     Concluded(Box<Show>),
 }
@@ -75,7 +77,7 @@ pub(super) struct Content {
     pub(super) state: Option<BackupState>,
     consumers: BTreeMap<String, BackupConsumer>,
     consumers_bytes: usize,
-    positions: Learned,
+    positions: LearnedPositions,
 }
 
 /// Maximum size of an entry that is not a message.
@@ -110,11 +112,14 @@ impl Transfers<'_> {
             Some(subject.clone()),
         ));
         own.events.push_back(Transfer::RestoreBegins {});
-        let shown = RestoreShown {
+        let shown = RestoreResponse {
             deliver_subject: subject,
         };
-        self.core
-            .answer(reply, b"", &api::answer(api::RESTORE_ANSWER, Ok(shown)));
+        self.core.answer(
+            reply,
+            b"",
+            &api::answer(api::RESTORE_RESPONSE_TYPE, Ok(shown)),
+        );
     }
 
     /// Handles a stream that was found half restored at startup. It never becomes ready.
@@ -140,7 +145,7 @@ impl Transfers<'_> {
             owed: Vec::new(),
             has_last_chunk: false,
             idle_since: time.now,
-            patience: Patience::for_chunks_of(CHUNK_BYTES_DEFAULT),
+            patience: TransferTimeout::for_chunks_of(CHUNK_BYTES_DEFAULT),
             start: Time::since_epoch(time.wall),
             bytes: 0,
         }));
@@ -161,7 +166,10 @@ impl Backups {
     pub(in crate::stream) fn restore_failure_reply(&self) -> Option<(&[u8], Vec<u8>)> {
         let to = self.restore.as_ref()?.owed.last()?;
         let error = self.restore_failure()?.clone();
-        Some((to, api::answer(CREATION_ANSWER, Err::<Success, _>(error))))
+        Some((
+            to,
+            api::answer(CREATE_RESPONSE_TYPE, Err::<Success, _>(error)),
+        ))
     }
 
     pub(super) fn take_chunk(&mut self, stream: &mut Core, chunk: &Publication<'_>) {
@@ -252,7 +260,12 @@ impl Backups {
         ]);
         self.events.push_back(own.end(stream));
         let to = own.owed.last().expect("the last chunk has a reply subject");
-        let show = Show::new(to, Kind::Restore, CREATION_ANSWER, &InfoRequest::default());
+        let show = Show::new(
+            to,
+            Kind::Restore,
+            CREATE_RESPONSE_TYPE,
+            &InfoRequest::default(),
+        );
         RestoreProgress::Concluded(Box::new(show))
     }
 
@@ -322,7 +335,7 @@ impl Restore {
         if follower.core.log.waiting_bytes() > UNWRITTEN_BYTES_MAX {
             return Ok(Rest::Reading);
         }
-        let room = room_in(follower.core, quota);
+        let room = remaining_capacity(follower.core, quota);
         let mut rest = Rest::More;
         while rest == Rest::More && !follower.core.log.meter.has_reached(slice) {
             if let Some(older) = self.older.as_mut().filter(|it| it.has_records()) {
@@ -374,7 +387,7 @@ impl Restore {
         }
         let grown = follower.core.log.bytes().saturating_sub(before);
         if grown > room || grown > 0 && !quota.has_index {
-            Err(lack_of_room(follower.core))
+            Err(insufficient_storage(follower.core))
         } else {
             Ok(rest)
         }
@@ -448,7 +461,7 @@ pub(super) fn check_subject(name: &[u8], sequence: u64) -> Result<Subject<'_>, A
 }
 
 /// Returns how many bytes the stream may grow by.
-pub(super) fn room_in(stream: &Core, quota: &Quota) -> u64 {
+pub(super) fn remaining_capacity(stream: &Core, quota: &Quota) -> u64 {
     let room = quota.account.min(quota.server);
     match stream.config.storage {
         Storage::File => room.min(stream.server.capacity.disk.room()),
@@ -456,7 +469,7 @@ pub(super) fn room_in(stream: &Core, quota: &Quota) -> u64 {
     }
 }
 
-pub(super) fn lack_of_room(stream: &Core) -> ApiError {
+pub(super) fn insufficient_storage(stream: &Core) -> ApiError {
     match stream.config.storage {
         Storage::File => errors::STORAGE_RESOURCES_EXCEEDED,
         Storage::Memory => errors::MEMORY_RESOURCES_EXCEEDED,
@@ -494,7 +507,7 @@ impl Content {
         }
         self.state = Some(state);
         if state.bytes > room {
-            Err(lack_of_room(stream))
+            Err(insufficient_storage(stream))
         } else {
             Ok(())
         }

@@ -1,10 +1,10 @@
 //! Sends a stream's backup in chunks. It reads only as far ahead as the client's acks allow, from a
 //! view of the log, so the backup is a point-in-time copy.
 
-use super::patience::Patience;
+use super::patience::TransferTimeout;
 use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers};
 use crate::advisory::Transfer;
-use crate::api::{self, BackupRequest, BackupShown, StreamState};
+use crate::api::{self, BackupDescription, BackupRequest, StreamState};
 use crate::backup::{Entry, Writer};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{BackupProgress, Interest};
@@ -42,7 +42,7 @@ pub(super) struct OutgoingBackup {
     sent: u64,
     /// The time of the latest progress.
     moved_at: Now,
-    patience: Patience,
+    patience: TransferTimeout,
     pub(super) wake: Now,
 }
 
@@ -109,7 +109,7 @@ impl Transfers<'_> {
         if self.core.server.is_strict {
             crate::config::remove_status(&mut config.metadata);
         }
-        let answer = BackupShown {
+        let answer = BackupDescription {
             config: Some(config),
             state: Some(shown.clone()),
         };
@@ -150,7 +150,7 @@ impl Transfers<'_> {
             window: (window, window),
             sent: 0,
             moved_at: now,
-            patience: Patience::for_chunks_of(chunk_bytes),
+            patience: TransferTimeout::for_chunks_of(chunk_bytes),
             wake: now.after(LOOK_EVERY),
         };
         own.backups.insert(number, backup);

@@ -103,7 +103,7 @@ impl Definitions<'_> {
             .extend(created.into_iter().chain(paused));
         self.forget_offline_consumer(name);
         self.core.save(&config_of(name));
-        self.note_redefined(name);
+        self.mark_redefined(name);
         if let Some(mut event) = self.core.consumer_event(Action::ConsumerCreated, name) {
             let consumer = self.core.consumers.get(name).expect("it was just added");
             event.changes = initial_fields(consumer.config());
@@ -130,7 +130,7 @@ impl Definitions<'_> {
         self.core.consumers.insert(consumer, created);
         self.core.save(&config_of(&name));
         self.core.save(name.as_bytes());
-        self.note_redefined(&name);
+        self.mark_redefined(&name);
     }
 
     /// Replaces a consumer's configuration with one that is filled in and has passed the update
@@ -148,8 +148,8 @@ impl Definitions<'_> {
         let removal = event.map(|event| self.core.begin_removal(event, Cause::Abandoned));
         // Mark it both before and after, because the update may change whether the consumer is
         // lasting.
-        self.note_redefined(name);
-        self.core.tell_consumer(name, time, |consumer, _, outputs| {
+        self.mark_redefined(name);
+        self.core.with_consumer(name, time, |consumer, _, outputs| {
             let before = consumer.filter().clone();
             consumer.update(config, time, outputs);
             if *consumer.filter() != before {
@@ -162,7 +162,7 @@ impl Definitions<'_> {
             self.core.interest_ended(before, Cause::Abandoned);
         }
         self.core.save(&config_of(name));
-        self.note_redefined(name);
+        self.mark_redefined(name);
         if let Some(removal) = removal {
             self.core.record_removal(*removal);
         }
@@ -186,7 +186,7 @@ impl Definitions<'_> {
 
     fn remove_consumer_for(&mut self, name: &str, cause: Cause) -> bool {
         if self.core.consumers.get(name).is_some() || self.is_offline_consumer(name) {
-            self.note_redefined(name);
+            self.mark_redefined(name);
             if let Some(watch) = self.watch.as_mut().filter(|it| it.redefined.contains(name)) {
                 watch.unconfirmed.insert(name.to_owned());
             }
@@ -348,7 +348,7 @@ impl Definitions<'_> {
     }
 
     /// Marks a consumer that is created, updated or about to be removed.
-    fn note_redefined(&mut self, name: &str) {
+    fn mark_redefined(&mut self, name: &str) {
         let consumer = self.core.consumers.get(name);
         let is_lasting = consumer.is_none_or(|it| it.config().is_lasting());
         if let Some(watch) = self.watch.as_mut().filter(|_| is_lasting) {

@@ -41,7 +41,7 @@ pub(super) fn identity_headers(created: Time) -> Vec<u8> {
 impl ConsumerRequests<'_> {
     /// Adapts the consumer that a feed requests to this stream. A stream that removes consumed
     /// messages needs acks and a durable consumer.
-    pub(super) fn fit_feeding(
+    pub(super) fn adapt_feed_consumer(
         &mut self,
         request: &Request<'_>,
         config: &mut ConsumerConfig,
@@ -93,8 +93,8 @@ impl ConsumerRequests<'_> {
     pub(super) fn rewind_feeding(&mut self, name: &str) {
         let time = self.core.time;
         self.core
-            .tell_consumer(name, time, |consumer, log, outputs| {
-                if let Ok(Some(next)) = consumer.place_after_reset(None, log) {
+            .with_consumer(name, time, |consumer, log, outputs| {
+                if let Ok(Some(next)) = consumer.position_after_reset(None, log) {
                     consumer.reset(next, time);
                     consumer.note(log, outputs);
                 }

@@ -15,7 +15,7 @@ mod showing;
 use super::Rest;
 use super::core::Core;
 use definitions::Confirmation;
-use showing::{ListConsumers, ResetConsumer, ShowConsumer};
+use showing::{ConsumerInfoJob, ListConsumers, ResetConsumer};
 use std::fmt::Debug;
 
 pub use definitions::Definitions;
@@ -25,7 +25,7 @@ pub(super) use requests::ConsumerRequests;
 /// The response to a consumer request, which may have to wait.
 #[derive(Debug)]
 pub(super) enum ConsumerJob {
-    Show(Box<ShowConsumer>),
+    Show(Box<ConsumerInfoJob>),
     List(Box<ListConsumers>),
     Reset(Box<ResetConsumer>),
     Confirm(Box<Confirmation>),

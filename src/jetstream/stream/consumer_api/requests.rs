@@ -1,7 +1,9 @@
 //! Validates and executes consumer requests. The checks run in nats-server's order. *Control path.*
 
 use super::definitions::Confirmation;
-use super::showing::{Change, ListConsumers, ResetConsumer, ShowConsumer, shown_consumer};
+use super::showing::{
+    Change, ConsumerInfoJob, ListConsumers, ResetConsumer, consumer_info_response,
+};
 use super::{ConsumerJob, Definitions, Watch};
 use crate::api::{
     self, Action, ConsumerList, Kind, NamesRequest, Page, PauseRequest, Paused, ResetRequest,
@@ -19,12 +21,12 @@ use crate::stream::core::Core;
 use std::fmt::Debug;
 
 /// Maximum number of names in one response.
-const NAMES_SHOWN: usize = 1024;
+const NAMES_PAGE_SIZE: usize = 1024;
 /// Maximum number of consumers in one response.
-const CONSUMERS_SHOWN: usize = 256;
+const CONSUMERS_PAGE_SIZE: usize = 256;
 /// Maximum number of waiting pull requests whose interest one list request checks. The rest are
 /// reported unchecked.
-const REQUESTS_LOOKED_AT: usize = 4096;
+const REQUESTS_CHECKED_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 255;
 
 /// Validates and executes the consumer requests of a stream.
@@ -54,7 +56,7 @@ impl<'a> ConsumerRequests<'a> {
                 return self.create_consumer(request, interest);
             }
             Kind::ConsumerNames => {
-                let mut list = self.list(request, NAMES_SHOWN)?;
+                let mut list = self.list(request, NAMES_PAGE_SIZE)?;
                 list.page = list.page.cut_to(list.consumers.len());
                 self.core
                     .inform(request.reply, b"", &api::answer(answer, Ok(list)));
@@ -80,7 +82,7 @@ impl<'a> ConsumerRequests<'a> {
                 let name = request.call.consumer;
                 let time = self.core.time;
                 self.core
-                    .tell_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
+                    .with_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
                 api::answer(answer, Ok(Success::default()))
             }
             _ => return self.reset_consumer(request),
@@ -97,10 +99,10 @@ impl<'a> ConsumerRequests<'a> {
         let wants_status = request.wants_status()?;
         let name = request.call.consumer;
         if self.core.consumers.get(name).is_none() {
-            return shown_consumer(self.core, name, false).map(|_| None);
+            return consumer_info_response(self.core, name, false).map(|_| None);
         }
-        self.look_for_clients(name, interest);
-        let mut show = ShowConsumer::new(name.to_owned(), Change::Nothing, request);
+        self.check_client_interest(name, interest);
+        let mut show = ConsumerInfoJob::new(name.to_owned(), Change::Nothing, request);
         show.wants_status = wants_status;
         Ok(Some(ConsumerJob::Show(Box::new(show))))
     }
@@ -110,11 +112,11 @@ impl<'a> ConsumerRequests<'a> {
         request: &Request<'_>,
         interest: &mut dyn Interest,
     ) -> Result<Option<ConsumerJob>, ApiError> {
-        let list = self.list(request, CONSUMERS_SHOWN)?;
+        let list = self.list(request, CONSUMERS_PAGE_SIZE)?;
         let mut requests = 0;
         for name in &list.consumers {
-            if requests < REQUESTS_LOOKED_AT {
-                requests += self.look_for_clients(name, interest);
+            if requests < REQUESTS_CHECKED_MAX {
+                requests += self.check_client_interest(name, interest);
             }
         }
         let list = ListConsumers::new(list, request);
@@ -123,17 +125,17 @@ impl<'a> ConsumerRequests<'a> {
 
     /// Refreshes a consumer's view of its clients, which may have just come or gone. Returns the
     /// number of pull requests checked.
-    fn look_for_clients(&mut self, name: &str, interest: &mut dyn Interest) -> usize {
+    fn check_client_interest(&mut self, name: &str, interest: &mut dyn Interest) -> usize {
         let time = self.core.time;
         let mut requests = 0;
         self.core
-            .tell_consumer(name, time, |consumer, log, outputs| {
+            .with_consumer(name, time, |consumer, log, outputs| {
                 // The state in a response must survive a failover.
-                if log.is_replicated() && consumer.note_due().is_some() {
+                if log.is_replicated() && consumer.save_deadline().is_some() {
                     consumer.note(log, outputs);
                 }
                 requests = consumer.counts(time).waiting;
-                consumer.look_for_clients(time, interest);
+                consumer.check_client_interest(time, interest);
             });
         requests
     }
@@ -167,9 +169,9 @@ impl<'a> ConsumerRequests<'a> {
         let mut config = wanted.config;
         if !config.is_worker() {
             self.core.server.owners.check(&self.core.config, &config)?;
-            self.fit_feeding(request, &mut config)?;
+            self.adapt_feed_consumer(request, &mut config)?;
         }
-        self.look_for_clients(&config.name, interest);
+        self.check_client_interest(&config.name, interest);
         let existing = self
             .core
             .consumers
@@ -182,7 +184,7 @@ impl<'a> ConsumerRequests<'a> {
                 OF_CONSUMERS.inherit(&existing.metadata, &mut config.metadata);
             }
         }
-        config.note_required_level();
+        config.record_required_level();
         let around = self.core.surroundings();
         let of_stream = self.core.config.consumer_limits.inactive_threshold;
         let has_threshold =
@@ -201,7 +203,7 @@ impl<'a> ConsumerRequests<'a> {
         let warning = match &existing {
             Some(old) => {
                 let is_change = !config::is_same(old, &config);
-                OF_CONSUMERS.note_dropped(&old.metadata, &mut config.metadata, is_change);
+                OF_CONSUMERS.record_dropped(&old.metadata, &mut config.metadata, is_change);
                 OF_CONSUMERS.new_warning(&old.metadata, &config.metadata)
             }
             None => OF_CONSUMERS
@@ -234,14 +236,14 @@ impl<'a> ConsumerRequests<'a> {
         self.core.warnings.extend(warning);
         let time = self.core.time;
         if let Some(consumer) = self.core.consumers.get_mut(&config.name) {
-            consumer.look_for_receiver(time, interest);
+            consumer.check_push_interest(time, interest);
         }
         let change = if is_new {
             Change::Created
         } else {
             Change::Updated
         };
-        let show = ShowConsumer::new(config.name, change, request);
+        let show = ConsumerInfoJob::new(config.name, change, request);
         Ok(Some(ConsumerJob::Show(Box::new(show))))
     }
 
@@ -285,7 +287,7 @@ impl<'a> ConsumerRequests<'a> {
         let counted = all.filter(|other| other.is_worker());
         // The consumer of a mirror or source does not count towards the limit, so it is not subject
         // to it either.
-        if new.is_worker() && self.lacks_place_for(new) {
+        if new.is_worker() && self.is_consumer_limit_reached(new) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
         self.core.check_key_order(new)?;
@@ -299,7 +301,7 @@ impl<'a> ConsumerRequests<'a> {
 
     /// Whether a consumer limit is reached. A tier's limit applies to the consumers with that
     /// tier's replica count.
-    fn lacks_place_for(&self, new: &ConsumerConfig) -> bool {
+    fn is_consumer_limit_reached(&self, new: &ConsumerConfig) -> bool {
         let stream = &self.core.config;
         let account = &self.core.account;
         let replicas_of = |config: &ConsumerConfig| self.core.tier_of(config);
@@ -337,7 +339,7 @@ impl<'a> ConsumerRequests<'a> {
         let mut config = consumer.config().clone();
         let until = wanted.pause_until;
         config.pause_until = (!until.is_zero()).then(|| until.into());
-        config.note_required_level();
+        config.record_required_level();
         self.definitions().update_consumer(name, config);
         let remaining = until
             .nanos()

@@ -20,7 +20,7 @@ use trunkline_log::Sequence;
 
 /// The response to a request that created, updated or queried a consumer.
 #[derive(Debug)]
-pub(in crate::stream) struct ShowConsumer {
+pub(in crate::stream) struct ConsumerInfoJob {
     name: String,
     change: Change,
     to: Box<[u8]>,
@@ -44,14 +44,14 @@ pub(super) enum Change {
     Reset(Sequence),
 }
 
-impl ShowConsumer {
+impl ConsumerInfoJob {
     /// Notifies the client that the stream has lost leadership.
     pub(super) fn give_up(&self, core: &mut Core) {
         core.give_up(&self.to, self.answer, self.change != Change::Nothing);
     }
 
-    pub(super) fn new(name: String, change: Change, request: &Request<'_>) -> ShowConsumer {
-        ShowConsumer {
+    pub(super) fn new(name: String, change: Change, request: &Request<'_>) -> ConsumerInfoJob {
+        ConsumerInfoJob {
             name,
             change,
             to: request.reply.into(),
@@ -64,9 +64,9 @@ impl ShowConsumer {
 
     pub(super) fn run(&self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
         let is_queue = stream.config.retention == Retention::WorkQueue;
-        if self.change == Change::Created && is_queue && stream.is_amid_change() {
+        if self.change == Change::Created && is_queue && stream.has_change_in_progress() {
             // The new consumer must not deliver messages that a previous one acknowledged.
-            return if stream.can_go_on_with_change() {
+            return if stream.can_continue_change() {
                 Rest::More
             } else {
                 Rest::Reading
@@ -78,7 +78,7 @@ impl ShowConsumer {
         }
         let info = match stream.consumers.prepare(&self.name, &stream.log) {
             // A new consumer reports its counts from before its first delivery.
-            Rest::Idle => shown_consumer(stream, &self.name, self.wants_status).map(Some),
+            Rest::Idle => consumer_info_response(stream, &self.name, self.wants_status).map(Some),
             Rest::Reading
                 if self.change == Change::Nothing && stream.log.files().index_has_failed() =>
             {
@@ -117,7 +117,7 @@ impl ShowConsumer {
 #[derive(Debug)]
 pub(in crate::stream) struct ResetConsumer {
     from: Option<Sequence>,
-    show: ShowConsumer,
+    show: ConsumerInfoJob,
     event: Option<Event>,
 }
 
@@ -133,14 +133,14 @@ impl ResetConsumer {
         stream: &Core,
     ) -> ResetConsumer {
         let name = request.call.consumer.to_owned();
-        let show = ShowConsumer::new(name, Change::Nothing, request);
+        let show = ConsumerInfoJob::new(name, Change::Nothing, request);
         let event = stream.consumer_event(Action::ConsumerReset, request.call.consumer);
         ResetConsumer { from, show, event }
     }
 
     pub(super) fn run(&mut self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
         if self.show.change == Change::Nothing {
-            let ShowConsumer { to, answer, .. } = &self.show;
+            let ConsumerInfoJob { to, answer, .. } = &self.show;
             let refusal = |error| api::answer(answer, Err::<Reset, _>(error));
             match self.reset(stream) {
                 Ok(next) => self.show.change = Change::Reset(next),
@@ -162,7 +162,7 @@ impl ResetConsumer {
         let time = stream.time;
         let consumer = stream.consumers.get(name);
         let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
-        let next = consumer.place_after_reset(self.from, &stream.log)?;
+        let next = consumer.position_after_reset(self.from, &stream.log)?;
         let next = next.ok_or(Declined::Unread)?;
         let filter = consumer.filter().clone();
         let removal = self.event.clone().map(|event| {
@@ -177,7 +177,7 @@ impl ResetConsumer {
             };
             stream.begin_removal(event, Cause::Abandoned)
         });
-        stream.tell_consumer(name, time, |consumer, log, outputs| {
+        stream.with_consumer(name, time, |consumer, log, outputs| {
             consumer.reset(next, time);
             // The response must wait for this record.
             consumer.note(log, outputs);
@@ -264,7 +264,7 @@ fn shown_bytes(config: &ConsumerConfig) -> usize {
     api::listed_bytes(texts.chain(others), &config.metadata) + size_of_val(&*config.backoff)
 }
 
-pub(super) fn shown_consumer(
+pub(super) fn consumer_info_response(
     stream: &Core,
     name: &str,
     wants_status: bool,

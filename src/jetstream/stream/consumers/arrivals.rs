@@ -43,7 +43,7 @@ impl Consumers {
 
     /// Notifies the consumers whose filters match `subject` of `count` messages starting at
     /// `first`. Returns whether there are any.
-    fn tell_filtered(
+    fn notify_filtered(
         &mut self,
         subject: &[u8],
         first: Sequence,
@@ -77,27 +77,27 @@ impl<'m> Arrivals<'_, 'm> {
         if same(subject, self.subject) {
             self.repeats += 1;
         } else {
-            self.tell_repeats(sequence, meter);
+            self.notify_repeats(sequence, meter);
             self.subject = subject;
-            self.is_matched = self.consumers.tell_filtered(subject, sequence, 1, meter);
+            self.is_matched = self.consumers.notify_filtered(subject, sequence, 1, meter);
         }
         self.is_matched || self.has_unfiltered
     }
 
     /// Notifies consumers of the pending repetitions, which end just before `end`.
     #[inline]
-    fn tell_repeats(&mut self, end: Sequence, meter: &Meter) {
+    fn notify_repeats(&mut self, end: Sequence, meter: &Meter) {
         let count = std::mem::take(&mut self.repeats);
         if count > 0 && self.is_matched {
             self.consumers
-                .tell_filtered(self.subject, end - count, count, meter);
+                .notify_filtered(self.subject, end - count, count, meter);
         }
     }
 
     /// Ends the batch. `end` is the sequence after its last message.
     #[inline]
     pub(in crate::stream) fn finish(mut self, end: Sequence, meter: &Meter) {
-        self.tell_repeats(end, meter);
+        self.notify_repeats(end, meter);
         let all = self.consumers;
         let first = self.first;
         if self.has_unfiltered && end > first {

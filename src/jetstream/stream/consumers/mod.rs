@@ -181,7 +181,7 @@ impl Consumers {
         let entry = &mut self.entries[key];
         entry.consumer.answer_acks(log.end(), &mut self.said);
         (entry.consumer).end(|_| Status::ConsumerDeleted, &mut self.said);
-        self.take_said(key, log);
+        self.drain_consumer_outputs(key, log);
         let entry = self.entries.remove(key).expect("a name has its entry");
         self.bytes -= entry.counted;
         self.wakes.remove(&(entry.wake, key));

@@ -20,7 +20,7 @@ use trunkline_log::{Filter, Found, Leading, Log, Lookup, Sequence};
 const RECENT_NANOS: u64 = 5_000_000_000;
 
 /// Maximum number of consumers to query for claims, per message in the range.
-const ASKED_FOR_A_MESSAGE: usize = 2;
+const CONSUMERS_PER_MESSAGE_MAX: usize = 2;
 
 /// Whether consumers that keep up get a copy of a removed message with the timestamp `stored`.
 fn is_copied(why: Why, stored: u64, time: Moment) -> bool {
@@ -205,10 +205,10 @@ impl Consumers {
         let mut claims = Claims::none(first, last);
         let leaving = self.outputs.leaving.first();
         if leaving.is_some_and(|at| at <= claims.last()) {
-            claims.doubt_all();
+            claims.mark_all_unsure();
         }
-        if self.len() > ASKED_FOR_A_MESSAGE * claims.span() {
-            claims.doubt_all();
+        if self.len() > CONSUMERS_PER_MESSAGE_MAX * claims.span() {
+            claims.mark_all_unsure();
             return claims;
         }
         for consumer in self.iter() {

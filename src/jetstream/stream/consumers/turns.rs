@@ -5,8 +5,8 @@ use super::outputs::FromConsumer;
 use super::{Consumers, Release};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{
-    self, Action, Consumer, ConsumerContext, Interest, LOOK_EVERY_MIN, Moment, Output, Status,
-    Unfilled,
+    self, Action, Consumer, ConsumerContext, INTEREST_CHECK_INTERVAL_MIN, Interest, Moment, Output,
+    Status, Unfilled,
 };
 use crate::stream::Rest;
 use crate::stream::scan::Slice;
@@ -19,16 +19,16 @@ use trunkline_base::fnv::fnv_1a_64;
 use trunkline_log::{Filter, Log};
 
 /// Maximum number of consumers run in one slice.
-const CONSUMERS_A_SLICE: usize = 8;
+const CONSUMERS_PER_SLICE: usize = 8;
 
 /// How often a push consumer checks that it still has a subscriber. One with a shorter inactive
 /// threshold checks more often.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-fn look_every(config: &ConsumerConfig) -> Duration {
+fn interest_check_interval(config: &ConsumerConfig) -> Duration {
     match config.inactive_threshold.duration() {
         Duration::ZERO => LOOK_EVERY,
-        threshold => threshold.clamp(LOOK_EVERY_MIN, LOOK_EVERY),
+        threshold => threshold.clamp(INTEREST_CHECK_INTERVAL_MIN, LOOK_EVERY),
     }
 }
 
@@ -58,7 +58,7 @@ impl Consumers {
         let consumer = &mut self.entries[key].consumer;
         consumer.terms = terms;
         tell(consumer, log, &mut self.said);
-        self.take_said(key, log);
+        self.drain_consumer_outputs(key, log);
         self.recount(key);
         self.wake(key);
         true
@@ -85,7 +85,7 @@ impl Consumers {
         }
         self.wants_durable = false;
         let mut rest = Rest::Idle;
-        let mut slice = Slice::new(log, self.ready.len().min(CONSUMERS_A_SLICE));
+        let mut slice = Slice::new(log, self.ready.len().min(CONSUMERS_PER_SLICE));
         while slice.goes_on(log) {
             let key = self.ready.pop_front().expect("they were counted");
             let consumer = &mut self.entries[key].consumer;
@@ -124,8 +124,8 @@ impl Consumers {
         if self.is_stopped {
             consumer.set_listening(false, time);
         } else if consumer.config().is_push() {
-            look_at = time.now.after(look_every(consumer.config()));
-            let is_unheard = consumer.look_for_receiver(time, interest);
+            look_at = time.now.after(interest_check_interval(consumer.config()));
+            let is_unheard = consumer.check_push_interest(time, interest);
             let subject = consumer.config().deliver_subject.as_bytes();
             let subject = is_unheard.then(|| fnv_1a_64(subject));
             self.set_unheard(key, subject);
@@ -141,9 +141,9 @@ impl Consumers {
             log.meter.count(price::SLICE / 2);
         }
         // A new leader must know of a delivery, or it would repeat it immediately.
-        let must_note = has_delivered && consumer.notes_deliveries(log.is_replicated());
+        let must_note = has_delivered && consumer.logs_deliveries(log.is_replicated());
         if consumer
-            .note_due()
+            .save_deadline()
             .is_some_and(|due| must_note || due <= time.now)
         {
             consumer.note(log, &mut self.said);
@@ -168,7 +168,7 @@ impl Consumers {
                 .extend((wake < Now::NEVER).then_some((wake, key)));
             entry.wake = wake;
         }
-        self.take_said(key, log);
+        self.drain_consumer_outputs(key, log);
         self.recount(key);
         rest
     }
@@ -193,7 +193,7 @@ impl Consumers {
 
     /// Routes a consumer's outputs to its clients, to the advisories and to the stream.
     #[inline]
-    pub(super) fn take_said(&mut self, key: u32, log: &Log) {
+    pub(super) fn drain_consumer_outputs(&mut self, key: u32, log: &Log) {
         if self.said.is_empty() {
             return;
         }
@@ -264,15 +264,15 @@ impl Consumers {
         for key in self.names.values().copied().collect::<Vec<_>>() {
             let consumer = &mut self.entries[key].consumer;
             consumer.end(why, &mut self.said);
-            self.take_said(key, log);
+            self.drain_consumer_outputs(key, log);
         }
     }
 
     /// Writes the progress of all consumers to the log.
-    pub(in crate::stream) fn note_all(&mut self, log: &mut Log) {
+    pub(in crate::stream) fn save_all_progress(&mut self, log: &mut Log) {
         for key in self.names.values().copied().collect::<Vec<_>>() {
             self.entries[key].consumer.note(log, &mut self.said);
-            self.take_said(key, log);
+            self.drain_consumer_outputs(key, log);
         }
     }
 }

@@ -52,7 +52,7 @@ struct SavedJob {
 }
 
 /// Maximum number of atomic jobs per slice. Most remove a single message.
-const ATOMIC_JOBS_A_SLICE: usize = 256;
+const ATOMIC_JOBS_PER_SLICE: usize = 256;
 
 /// A request is rejected if its size, multiplied by the number of waiting jobs, reaches this limit.
 /// Each is charged [`JOB_BYTES`] on top of its own size, which allows 8,192 small ones.
@@ -177,7 +177,7 @@ impl Core {
 
     /// Does one slice of the atomic jobs.
     pub(in crate::stream) fn run_atomic_jobs(&mut self) -> Rest {
-        let mut slice = Slice::new(&self.log, ATOMIC_JOBS_A_SLICE);
+        let mut slice = Slice::new(&self.log, ATOMIC_JOBS_PER_SLICE);
         while let Some(mut job) = self.atomic.queue.pop_front() {
             let rest = if slice.goes_on(&self.log) {
                 job.run(self)
@@ -197,7 +197,7 @@ impl Core {
     /// Whether a change is in progress that a crash must not leave half done. The log must not
     /// start a commit batch in the meantime. A change whose reads fail blocks nothing, because
     /// [`Core::save_stuck_removals`] saves its remainder in the same batch.
-    pub(in crate::stream) fn is_amid_change(&self) -> bool {
+    pub(in crate::stream) fn has_change_in_progress(&self) -> bool {
         let is_stuck = || self.atomic.awaits_read && self.log.files().index_has_failed();
         !self.atomic.is_empty() && !is_stuck()
     }
@@ -216,7 +216,7 @@ impl Core {
         if self.atomic.is_empty() {
             self.atomic.is_saved = false;
             work::remove(&mut self.log, work::REMOVALS);
-        } else if self.atomic.has_unsaved && !self.is_amid_change() {
+        } else if self.atomic.has_unsaved && !self.has_change_in_progress() {
             let jobs = Vec::from_iter(self.atomic.queue.iter().filter_map(AtomicJob::to_saved));
             work::put(&mut self.log, work::REMOVALS, &jobs);
             self.atomic.is_saved = true;
@@ -234,14 +234,14 @@ impl Core {
     }
 
     /// Whether the change in progress can continue without waiting for a file read.
-    pub(in crate::stream) fn can_go_on_with_change(&self) -> bool {
+    pub(in crate::stream) fn can_continue_change(&self) -> bool {
         !self.atomic.is_empty() && !self.atomic.awaits_read
     }
 
     /// Whether a change is waiting for a read. Publish checks must not observe it half done.
     #[inline]
     pub(in crate::stream) fn awaits_removals(&self) -> bool {
-        self.atomic.awaits_read() && self.is_amid_change()
+        self.atomic.awaits_read() && self.has_change_in_progress()
     }
 
     /// Handles a consumer that may have lost interest in messages matching `filter`. An interest

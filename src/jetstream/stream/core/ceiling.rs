@@ -50,7 +50,7 @@ impl Core {
         let removals = if is_critical {
             0
         } else {
-            self.removed_at_once() as u64
+            self.removals_per_slice() as u64
         };
         // A message counts as more than 16 bytes, so removing the excess takes at most half a
         // slice.

@@ -4,7 +4,7 @@
 use super::{Core, Role};
 use crate::api::ConsumerInfo;
 use crate::config::Retention;
-use crate::consumer::config::{ConsumerConfig, KeyRule, Surroundings, key_order_refusal};
+use crate::consumer::config::{ConsumerConfig, KeyRule, Surroundings, key_order_error};
 use crate::consumer::{Consumer, ConsumerContext, Moment, Output, ParentStream};
 use crate::errors::ApiError;
 use crate::stream::saved::listed_consumers;
@@ -14,7 +14,7 @@ impl Core {
     /// Calls `tell` with a consumer, to pass it a request, an ack or a change of interest. Returns
     /// whether the consumer exists.
     #[inline]
-    pub(in crate::stream) fn tell_consumer(
+    pub(in crate::stream) fn with_consumer(
         &mut self,
         name: &str,
         time: Moment,
@@ -61,7 +61,7 @@ impl Core {
     pub(in crate::stream) fn check_key_order(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
         let cluster = self.cluster.as_ref().filter(|_| KeyRule::of(new).is_some());
         match cluster.and_then(|it| it.earlier_release.as_ref()) {
-            Some(server) => Err(key_order_refusal(format_args!(
+            Some(server) => Err(key_order_error(format_args!(
                 "needs all servers upgraded, and {server:?} runs an earlier release"
             ))),
             None => Ok(()),

@@ -46,7 +46,7 @@ impl Core {
 
     /// Returns how many more bytes may be queued before [`Core::is_disk_behind`] becomes true.
     #[inline]
-    pub(in crate::stream) fn room_for_waiting(&self, is_paced: bool) -> u64 {
+    pub(in crate::stream) fn write_queue_capacity(&self, is_paced: bool) -> u64 {
         let waiting = self.log.waiting_bytes();
         let disk = &self.server.capacity.disk;
         let of_all = (self.waiting_max_of_all(is_paced)).saturating_sub(disk.waiting());

@@ -223,7 +223,7 @@ impl Core {
         self.role != Role::Following && !self.is_restoring
     }
 
-    pub(in crate::stream) fn shown_ledger(&self) -> Option<Box<StreamLedger>> {
+    pub(in crate::stream) fn ledger_snapshot(&self) -> Option<Box<StreamLedger>> {
         let ledger = &self.ledger;
         self.keeps_ledger().then(|| {
             let mut attempts = ledger.attempts;
@@ -244,7 +244,7 @@ impl Core {
 
     /// Saves the lost work if it has changed.
     #[inline]
-    pub(in crate::stream) fn note_lost_work(&mut self) {
+    pub(in crate::stream) fn save_lost_work(&mut self) {
         if self.ledger.is_unsaved && self.role != Role::Following {
             self.ledger.is_unsaved = false;
             self.save(LOST_WORK);

@@ -20,7 +20,7 @@ use trunkline_log::{
 
 /// If nothing else bounds a loss, the stream is assumed to have used this many sequences per second
 /// since its last message. No replica group can sustain this rate.
-const SEQUENCES_A_SECOND_MAX: u64 = 1_000_000;
+const SEQUENCES_PER_SECOND_MAX: u64 = 1_000_000;
 /// Added to that time span, to allow for bursts and clock skew.
 const SLACK_SECONDS: u64 = 60;
 
@@ -206,7 +206,7 @@ impl Core {
     }
 
     /// Records that a mirror has recopied everything that it can.
-    pub(in crate::stream) fn note_mirror_complete(&mut self) {
+    pub(in crate::stream) fn mark_mirror_complete(&mut self) {
         work::remove(&mut self.log, work::MIRROR);
     }
 
@@ -262,7 +262,7 @@ impl Core {
             .max(self.created.nanos().try_into().unwrap_or(0));
         let ended_at = skips.map(|loss| loss.found_at).fold(known, u64::max);
         let seconds = Duration::from_nanos(self.time.wall.saturating_sub(ended_at)).as_secs();
-        (seconds + SLACK_SECONDS) * SEQUENCES_A_SECOND_MAX
+        (seconds + SLACK_SECONDS) * SEQUENCES_PER_SECOND_MAX
     }
 
     /// Lists the loss from a replica with a divergent history, whose last message has the sequence

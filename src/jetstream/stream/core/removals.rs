@@ -13,11 +13,11 @@ use trunkline_base::budget::price;
 use trunkline_log::{Leading, Removal, Sequence, SubjectId};
 
 /// Maximum number of individual removals in one slice, which take about 100 µs.
-const REMOVED_AT_ONCE: usize = 1024;
+const REMOVALS_PER_SLICE: usize = 1024;
 
 /// A segment is only dropped whole if at most this many of its messages have a timer or are
 /// pending. Each of those needs individual work.
-const NOTED_IN_SEGMENT_MAX: usize = 8 * REMOVED_AT_ONCE;
+const TRACKED_IN_SEGMENT_MAX: usize = 8 * REMOVALS_PER_SLICE;
 
 /// Returns which limit a stream with this many messages exceeds, given that it exceeds `max_msgs`
 /// or `max_bytes`.
@@ -138,7 +138,7 @@ impl Core {
     /// Checks whether the oldest messages may be dropped in bulk. If so, returns those that have
     /// timers.
     fn check_drop(&self, oldest: &Leading, why: Why) -> Option<Vec<Sequence>> {
-        let max = NOTED_IN_SEGMENT_MAX;
+        let max = TRACKED_IN_SEGMENT_MAX;
         let meter = &self.log.meter;
         let timed: Vec<Sequence> = self.timers.up_to(oldest.last).take(max + 1).collect();
         meter.count(timed.len());
@@ -152,15 +152,15 @@ impl Core {
 
     /// Returns how many messages one slice may remove. Every consumer may have to be notified of
     /// each.
-    pub(super) fn removed_at_once(&self) -> usize {
-        REMOVED_AT_ONCE / (1 + self.consumers.len() / 8).min(REMOVED_AT_ONCE)
+    pub(super) fn removals_per_slice(&self) -> usize {
+        REMOVALS_PER_SLICE / (1 + self.consumers.len() / 8).min(REMOVALS_PER_SLICE)
     }
 
-    /// Returns a slice limited to `removed_at_once` removals, or fewer if their subjects make them
-    /// expensive.
+    /// Returns a slice limited to `removals_per_slice` removals, or fewer if their subjects make
+    /// them expensive.
     #[inline]
     pub(in crate::stream) fn slice_of_removals(&self) -> Slice {
-        Slice::new(&self.log, self.removed_at_once())
+        Slice::new(&self.log, self.removals_per_slice())
     }
 
     #[inline]
@@ -197,7 +197,7 @@ impl Core {
     #[inline]
     pub(super) fn displace(&mut self, subject: Option<SubjectId>) -> Result<(), Unread> {
         if let Some((max, subject)) = self.limits().per_subject().zip(subject) {
-            for _ in 0..self.removed_at_once() {
+            for _ in 0..self.removals_per_slice() {
                 let state = self.log.subject_state(subject);
                 if state.is_none_or(|state| state.count <= max) {
                     break;

@@ -75,7 +75,7 @@ impl Dispatcher<'_> {
     /// link.
     fn report_unstored(&mut self, name: &str, letter: &DeadLetter) {
         let consumer = self.core.consumers.get(name);
-        let Some(known) = consumer.and_then(|it| it.dead_letter_refusal()) else {
+        let Some(known) = consumer.and_then(|it| it.dead_letter_failure()) else {
             return;
         };
         let mut why = known.text().to_owned();
@@ -88,7 +88,7 @@ impl Dispatcher<'_> {
                 "; the letter of message {sequence} has {bytes} bytes, which exceeds max_payload \
                  ({max}) and may be too large for a leaf node link"
             );
-            self.core.tell_consumer(name, time, |consumer, _, outputs| {
+            self.core.with_consumer(name, time, |consumer, _, outputs| {
                 consumer.dead_letter_answered(sequence, Some(why.clone()), time.now, outputs);
             });
         }
@@ -99,7 +99,7 @@ impl Dispatcher<'_> {
     }
 
     /// Handles a response to a dead letter. Other subscribers of its subject may respond too.
-    pub fn take_for_dead_letters(&mut self, message: &Publication<'_>, time: Moment) {
+    pub fn handle_dead_letter_ack(&mut self, message: &Publication<'_>, time: Moment) {
         let subject = str::from_utf8(message.subject.as_bytes()).unwrap_or_default();
         let mut tokens = subject.rsplit('.');
         let (Some(Ok(sequence)), Some(name)) = (tokens.next().map(str::parse), tokens.next())
@@ -114,7 +114,7 @@ impl Dispatcher<'_> {
         let is_busy = error.as_ref().is_some_and(|error| error.code == TOO_BUSY);
         let refusal =
             error.map(|error| format!("stream {stream} refuses them: {}", error.description));
-        self.core.tell_consumer(name, time, |consumer, _, outputs| {
+        self.core.with_consumer(name, time, |consumer, _, outputs| {
             consumer.dead_letter_answered(sequence, refusal, time.now, outputs);
             if is_busy {
                 consumer.defer_dead_letter(sequence, time.now);

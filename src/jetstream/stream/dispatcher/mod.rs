@@ -71,9 +71,9 @@ impl<'a> Dispatcher<'a> {
         interest: &mut dyn Interest,
     ) -> bool {
         self.core
-            .tell_consumer(request.call.consumer, time, |consumer, _, outputs| {
+            .with_consumer(request.call.consumer, time, |consumer, _, outputs| {
                 if needs_higher_level(request.headers) {
-                    consumer.refuse_level(request.reply, outputs)
+                    consumer.reject_api_level(request.reply, outputs)
                 } else {
                     consumer.request(request.body, request.reply, time, interest, outputs)
                 }
@@ -90,7 +90,7 @@ impl<'a> Dispatcher<'a> {
         time: Moment,
         interest: &mut dyn Interest,
     ) -> bool {
-        self.tell_acks(name, time, |consumer, log, outputs| {
+        self.with_acking_consumer(name, time, |consumer, log, outputs| {
             consumer.handle_ack(ack, log, time, interest, outputs);
         })
     }
@@ -104,14 +104,14 @@ impl<'a> Dispatcher<'a> {
         time: Moment,
         interest: &mut dyn Interest,
     ) -> bool {
-        self.tell_acks(name, time, |consumer, log, outputs| {
+        self.with_acking_consumer(name, time, |consumer, log, outputs| {
             consumer.handle_plain_acks(acks, log, time, interest, outputs);
         })
     }
 
     /// Calls `tell` if the consumer exists and accepts acks. Returns whether it did.
     #[inline]
-    fn tell_acks(
+    fn with_acking_consumer(
         &mut self,
         name: &str,
         time: Moment,
@@ -119,8 +119,8 @@ impl<'a> Dispatcher<'a> {
     ) -> bool {
         let mut are_taken = false;
         self.core
-            .tell_consumer(name, time, |consumer, log, outputs| {
-                are_taken = consumer.takes_acks();
+            .with_consumer(name, time, |consumer, log, outputs| {
+                are_taken = consumer.accepts_acks();
                 if are_taken {
                     tell(consumer, log, outputs);
                 }
@@ -142,15 +142,15 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// Writes the progress of all consumers to the log.
-    pub fn note_consumers(&mut self) {
-        self.core.consumers.note_all(&mut self.core.log);
+    pub fn save_consumers(&mut self) {
+        self.core.consumers.save_all_progress(&mut self.core.log);
     }
 
     /// Stops push deliveries after the server has closed its clients. A delivery that finds no
     /// client is retried immediately, which would keep the shard from exiting.
     pub fn stop(&mut self) {
         self.core.consumers.is_stopped = true;
-        self.note_consumers();
+        self.save_consumers();
     }
 
     /// Ends all waiting pull requests because the server is stopping, so that their clients retry

@@ -62,7 +62,7 @@ pub(in crate::stream) fn copy_ids(
 
 impl Follower<'_> {
     /// Applies one part. Returns `None` if it is unusable.
-    pub(super) fn take_copied_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
+    pub(super) fn apply_snapshot_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
         let ids = self.admission.copied_ids.take();
         let mut payload = part.payload;
         match part.subject.as_bytes() {

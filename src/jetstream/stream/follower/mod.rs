@@ -44,7 +44,7 @@ impl<'a> Follower<'a> {
                 self.note_headers(sequence, &message)
             }
             Change::Append(NO_SEQUENCE, part) => {
-                self.take_copied_ids(&part);
+                self.apply_snapshot_ids(&part);
             }
             // This skip stands for a message that no consumer wanted, and that had no ID.
             Change::SkipTo(to, _) if to.checked_sub(next) == Some(1) => {

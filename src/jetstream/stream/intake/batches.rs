@@ -1,7 +1,7 @@
 //! Ingests the messages of atomic and fast batches. *Hot path.*
 
 use super::Intake;
-use crate::advisory::Abandonment;
+use crate::advisory::AbandonReason;
 use crate::errors;
 use crate::stream::admission::{
     Accepted, Batch, BatchPosition, Declined, End, Next, Notifier, Origin,
@@ -11,7 +11,7 @@ use crate::stream::{Publication, Quota};
 
 impl Intake<'_> {
     /// Takes the next abandoned batch's ID and reason.
-    pub fn next_abandoned_batch(&mut self) -> Option<(String, Abandonment)> {
+    pub fn next_abandoned_batch(&mut self) -> Option<(String, AbandonReason)> {
         self.admission.atomic.next_abandoned()
     }
 

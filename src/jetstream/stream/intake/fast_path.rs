@@ -105,7 +105,7 @@ impl Intake<'_> {
         }
         let mut room = self.target(quota).headroom()?;
         // A queued message uses less than twice the size that the limits count.
-        room.limit(core.room_for_waiting(quota.is_paced) / 2);
+        room.limit(core.write_queue_capacity(quota.is_paced) / 2);
         Some(room)
     }
 

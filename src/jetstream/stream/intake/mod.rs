@@ -33,7 +33,7 @@ use trunkline_base::subject::Subject;
 use trunkline_log::{Filter, Log, NewMessage, Removal, Sequence};
 
 /// Maximum number of backlog messages published in one slice.
-const PUBLISHED_AT_ONCE: usize = 256;
+const PUBLISHES_PER_SLICE: usize = 256;
 
 /// Ingests messages into a stream, from clients, origins, schedules and delete markers.
 #[derive(Debug)]
@@ -128,7 +128,7 @@ impl Intake<'_> {
     /// Publishes one slice of the backlog.
     pub(super) fn publish_backlog(&mut self, quota: &Quota) -> Rest {
         let bytes = self.core.log.bytes();
-        for _ in 0..PUBLISHED_AT_ONCE {
+        for _ in 0..PUBLISHES_PER_SLICE {
             if self.admission.backlog.is_empty() {
                 return Rest::Idle;
             }

@@ -2,7 +2,7 @@
 //! original.
 
 use super::Reader;
-use crate::api::{self, DigestRequest, DigestShown, FILL_ANSWER, MessageDigest, Server};
+use crate::api::{self, DigestRequest, DigestShown, FILL_RESPONSE_TYPE, MessageDigest, Server};
 use crate::errors::{ApiError, STREAM_GENERAL};
 use crate::stream::{Request, Rest};
 use trunkline_base::budget::price;
@@ -44,7 +44,7 @@ impl Digest {
             Ok(rest) => return rest,
             Err(error) => Err(error),
         };
-        stream.answer(&self.to, b"", &api::answer(FILL_ANSWER, result));
+        stream.answer(&self.to, b"", &api::answer(FILL_RESPONSE_TYPE, result));
         Rest::Idle
     }
 

@@ -1,7 +1,7 @@
 //! Reads a single message, for `STREAM.MSG.GET` and for direct gets.
 
 use super::Reader;
-use crate::api::{self, MessageRequest, MessageShown, Server};
+use crate::api::{self, MessageGetResponse, MessageRequest, Server};
 use crate::errors::{ApiError, NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
 use crate::json::Time;
 use crate::stream::scan::still_matches;
@@ -171,7 +171,9 @@ impl Get {
                 None => Err(unreadable()),
             },
             Found::End => Err(NO_MESSAGE_FOUND),
-            Found::Message(sequence) if stream.replies.has_no_room_for(stream.log, sequence) => {
+            Found::Message(sequence)
+                if stream.replies.is_copy_limit_reached(stream.log, sequence) =>
+            {
                 return Rest::Reading;
             }
             Found::Message(sequence) if stream.log.files().is_unreadable(sequence) => {
@@ -181,7 +183,7 @@ impl Get {
                 Lookup::Reading => return Rest::Reading,
                 Lookup::Gone => Err(NO_MESSAGE_FOUND),
                 Lookup::Damaged => Err(STREAM_GENERAL.with("the message is damaged")),
-                Lookup::Ready(stored) => Ok(MessageShown::new(&stored, self.no_headers)),
+                Lookup::Ready(stored) => Ok(MessageGetResponse::new(&stored, self.no_headers)),
             },
         };
         stream.replies.refusals += u64::from(shown.is_err());

@@ -43,7 +43,7 @@ pub(in crate::stream) struct Show {
 
 /// Limits on the number and the total length of subjects in one response. nats-server limits only
 /// their number.
-const SUBJECTS_SHOWN: usize = 100_000;
+const SUBJECTS_PAGE_SIZE: usize = 100_000;
 const SHOWN_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of subjects counted for a response. nats-server has no limit.
 const SUBJECTS_MAX: usize = 1 << 20;
@@ -162,7 +162,7 @@ impl Show {
         let page = Page {
             total,
             offset: self.offset,
-            limit: SUBJECTS_SHOWN,
+            limit: SUBJECTS_PAGE_SIZE,
         };
         let page = page.cut_to(info.state.subjects.len());
         Info {
@@ -216,7 +216,7 @@ impl Show {
             stream.log.meter.count(price::LOOK_UP + name.len());
             let name = String::from_utf8_lossy(&name).into_owned();
             self.total += usize::from(self.subjects.insert(name, state.count).is_none());
-            if self.subjects.len() > self.offset.saturating_add(SUBJECTS_SHOWN) {
+            if self.subjects.len() > self.offset.saturating_add(SUBJECTS_PAGE_SIZE) {
                 self.subjects.pop_last();
             }
         }
@@ -268,7 +268,7 @@ pub(in crate::stream) fn stream_info(
         time: Time::since_epoch(now),
         did_create: false,
         status: None,
-        ledger: stream.shown_ledger(),
+        ledger: stream.ledger_snapshot(),
         durability: stream.durability_in_force(),
     }
 }

@@ -21,7 +21,7 @@ use crate::stream::timers::{Lifetime, Timers};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
-use trunkline_log::{Count, Filter, Lookup, Memo, MemoPlace, Sequence};
+use trunkline_log::{Count, Filter, Lookup, Memo, MemoCursor, Sequence};
 
 const KEYS: u8 = 0;
 const IDS: u8 = 1;
@@ -29,13 +29,13 @@ const ENDS: u8 = 2;
 const ENDLESS: u8 = 3;
 const SCHEDULES: u8 = 4;
 
-const PAIRS_A_PART: usize = 1024;
+const PAIRS_PER_PART: usize = 1024;
 
 /// Appends the next part, if there is one. `lacks` comes from [`Timers::lacks`].
 pub(in crate::stream) fn write(
     ids: &MessageIds,
     (timers, lacks): (&Timers, [bool; 2]),
-    place: &mut MemoPlace,
+    place: &mut MemoCursor,
     out: &mut Vec<u8>,
 ) {
     let start = out.len();
@@ -75,7 +75,7 @@ fn write_pairs(
     out: &mut Vec<u8>,
 ) -> Option<Sequence> {
     let mut next = None;
-    for pair in pairs.take_while(|pair| pair.0 < end).take(PAIRS_A_PART) {
+    for pair in pairs.take_while(|pair| pair.0 < end).take(PAIRS_PER_PART) {
         write_pair(pair, out);
         next = Some(pair.0 + 1);
     }
@@ -137,7 +137,7 @@ impl MemoReader {
                     rest => return rest,
                 }
             } else if let Some(part) = self.memo.parts.pop_front() {
-                self.take_in(stream, admission, &part);
+                self.load_part(stream, admission, &part);
             } else {
                 return Rest::Idle;
             }
@@ -145,7 +145,7 @@ impl MemoReader {
         Rest::More
     }
 
-    fn take_in(&mut self, stream: &mut Core, admission: &mut Admission, part: &[u8]) {
+    fn load_part(&mut self, stream: &mut Core, admission: &mut Admission, part: &[u8]) {
         let Some((section, part)) = part.split_first() else {
             return;
         };

@@ -10,7 +10,7 @@ use super::Rest;
 use super::admission::Admission;
 use super::core::Core;
 use super::headers::{Name, PublishHeaders};
-use super::scan::next_headed;
+use super::scan::next_with_headers_from;
 use super::timers::{Lifetime, Timers};
 use memo::MemoReader;
 use std::fmt::Debug;
@@ -102,7 +102,7 @@ impl Recovery {
         };
         let slice = stream.log.slice();
         while !stream.log.meter.has_reached(slice) {
-            let (sequence, block, time) = match next_headed(&mut stream.log, next) {
+            let (sequence, block, time) = match next_with_headers_from(&mut stream.log, next) {
                 Ok(Some(message)) => (message.sequence, message.headers, message.time),
                 Ok(None) => {
                     *next = Sequence::MAX;

@@ -93,7 +93,7 @@ impl Delete {
             Ok(true) => {
                 stream.record_removed(*removal, 1);
                 if self.how == Removal::Erase && stream.server.limits.has_archive {
-                    stream.log.note_erasure(self.sequence);
+                    stream.log.record_erasure(self.sequence);
                 }
                 let payload = api::answer(self.answer, Ok(Success::DONE));
                 stream.answer(&self.to, b"", &payload);

@@ -6,7 +6,7 @@ use trunkline_log::{Found, Log, Lookup, Sequence};
 
 /// A stored message that has headers, without its payload.
 #[derive(Debug)]
-pub(in crate::stream) struct Headed {
+pub(in crate::stream) struct MessageHeaders {
     pub(in crate::stream) sequence: Sequence,
     pub(in crate::stream) subject: Vec<u8>,
     pub(in crate::stream) headers: Vec<u8>,
@@ -18,10 +18,10 @@ pub(in crate::stream) struct Headed {
 ///
 /// # Errors
 /// Returns why the caller must retry later.
-pub(in crate::stream) fn next_headed(
+pub(in crate::stream) fn next_with_headers_from(
     log: &mut Log,
     from: &mut Sequence,
-) -> Result<Option<Headed>, Rest> {
+) -> Result<Option<MessageHeaders>, Rest> {
     let sequence = match log.next_with_headers(*from) {
         Found::Message(sequence) => sequence,
         Found::More(next) => {
@@ -39,7 +39,7 @@ pub(in crate::stream) fn next_headed(
     let steps = price::LOOK_UP + headers.len() / price::COPIED;
     log.meter.count(steps);
     *from = sequence + 1;
-    Ok(Some(Headed {
+    Ok(Some(MessageHeaders {
         sequence,
         subject,
         headers,

@@ -7,7 +7,7 @@ use std::fmt::Debug;
 use trunkline_base::budget::Mark;
 use trunkline_log::{Log, Sequence};
 
-pub(super) use headers::{Headed, next_headed};
+pub(super) use headers::{MessageHeaders, next_with_headers_from};
 pub(super) use subjects::{SubjectWalk, Walked, still_matches};
 
 /// The data is being read from a file. Retry when the read completes.

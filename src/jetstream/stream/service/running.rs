@@ -53,7 +53,7 @@ impl<'a> ServiceRunner<'a> {
     }
 
     /// Handles a message from one of the service's subscriptions. The stream must then be run.
-    pub fn take_for_service(
+    pub fn handle_service_message(
         &mut self,
         subscription: ServiceSubscription,
         message: &Publication<'_>,

@@ -119,7 +119,7 @@ impl Feed {
     /// Records that the origin currently has no more messages.
     fn reach_end(&mut self, stream: &mut Core) {
         self.has_reached_end = true;
-        stream.note_mirror_complete();
+        stream.mark_mirror_complete();
         if self.is_mirror && self.position_in(stream) == 0 {
             stream.ledger.expect_first();
         }
@@ -297,11 +297,11 @@ impl Sourcing {
     }
 
     /// Handles a request timeout. The request stays open, and is retried after a delay.
-    pub(super) fn miss_answer(&mut self, stream: &mut Core, id: FeedId) {
+    pub(super) fn handle_response_timeout(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         if feed.reading.is_none() || feed.failures >= QUIET_ATTEMPTS {
             let error = feed.failure("the origin does not answer");
-            self.show_error(id, error);
+            self.report_error(id, error);
         }
         self.ask_later(stream, id);
         self.review_direct_gets(stream);
@@ -315,12 +315,17 @@ impl Sourcing {
         }
     }
 
-    pub(super) fn take_answer(&mut self, stream: &mut Core, id: FeedId, message: &Publication<'_>) {
+    pub(super) fn handle_response(
+        &mut self,
+        stream: &mut Core,
+        id: FeedId,
+        message: &Publication<'_>,
+    ) {
         let Some(feed) = self.feeds.get_mut(&id) else {
             return;
         };
         let Some(request) = &feed.request else {
-            return self.take_answer_to_probe(stream, id);
+            return self.handle_probe_response(stream, id);
         };
         let payload = Some(message.payload).filter(|it| it.len() <= ANSWER_BYTES_MAX);
         stream
@@ -330,7 +335,7 @@ impl Sourcing {
         match payload.and_then(|it| serde_json::from_slice::<Answer>(it).ok()) {
             Some(Answer {
                 error: Some(error), ..
-            }) => self.take_refusal(stream, id, error),
+            }) => self.handle_rejection(stream, id, error),
             Some(Answer {
                 name,
                 config: Some(config),
@@ -380,10 +385,10 @@ impl Sourcing {
         }
     }
 
-    fn take_refusal(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
+    fn handle_rejection(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
         let level = self.feed(id).request.as_ref().expect("it has asked").level;
         // Other attempts of the same request would get the same rejection.
-        self.hang_up(id);
+        self.disconnect(id);
         let feed = self.feed(id);
         // The origin may limit a consumer's inactive threshold.
         feed.answer_took = Duration::ZERO;
@@ -435,7 +440,7 @@ impl Sourcing {
     /// Positions the feed, given that the origin has nothing for it up to `passed`.
     fn place(&mut self, stream: &mut Core, id: FeedId, passed: Sequence, identity: &[u8]) {
         if self.feed(id).is_mirror {
-            self.note_missed(stream, id, passed);
+            self.count_missed(stream, id, passed);
             if passed >= stream.log.next_sequence() {
                 stream.skip_in_mirror(passed + 1);
             }
@@ -447,7 +452,7 @@ impl Sourcing {
         if !known.is_empty() && !identity.is_empty() && *known != identity {
             self.start_over(id);
         }
-        self.note_missed(stream, id, passed);
+        self.count_missed(stream, id, passed);
         let feed = self.feeds.get_mut(&id).expect("it has asked");
         if passed > feed.position || feed.identity != identity || feed.since.is_some() {
             feed.position = feed.position.max(passed);
@@ -459,7 +464,7 @@ impl Sourcing {
 
     /// Accounts for messages up to `passed` that the origin may have removed while the feed was
     /// disconnected.
-    fn note_missed(&mut self, stream: &mut Core, id: FeedId, passed: Sequence) {
+    fn count_missed(&mut self, stream: &mut Core, id: FeedId, passed: Sequence) {
         let feed = &self.feeds[&id];
         let position = feed.position_in(stream);
         if feed.count_skipped(stream, position, passed, true) {
@@ -483,7 +488,7 @@ impl Sourcing {
         subject: String,
         is_durable: bool,
     ) {
-        self.hang_up(id);
+        self.disconnect(id);
         let feed = self.feed(id);
         feed.phase = Phase::Reading;
         feed.reading = Some(Box::new(Reading {

@@ -44,7 +44,7 @@ const ENDS: &[u8] = b"NATS/1.0 100 Consistent Reads\r\nTrunkline-In-Force: false
 /// The interval between notices. They have no timer, because the heartbeats of a mirror's consumer
 /// already run the stream this often.
 const NOTICE_EVERY: Duration = Duration::from_secs(1);
-const CONSUMERS_A_SLICE: usize = 256;
+const CONSUMERS_PER_SLICE: usize = 256;
 
 /// Returns the origin's rejection of a consumer request, if it has the [`ANSWERS_GETS`] header.
 pub(in crate::stream) fn refusal_of_mirror(block: &[u8]) -> Option<ApiError> {
@@ -90,7 +90,7 @@ impl Notices {
                 let to = config.deliver_subject.as_bytes();
                 origin.replies.write_early(to, notice, |_| ());
             }
-            if count == CONSUMERS_A_SLICE {
+            if count == CONSUMERS_PER_SLICE {
                 own.after = name.to_owned();
                 return Rest::More;
             }
@@ -111,7 +111,7 @@ fn may_feed_a_mirror(config: &ConsumerConfig) -> bool {
 
 impl Sourcing {
     /// Handles a feed message without a reply subject. Returns whether it was a notice.
-    pub(super) fn take_notice(&mut self, stream: &Core, id: FeedId, block: &[u8]) -> bool {
+    pub(super) fn handle_notice(&mut self, stream: &Core, id: FeedId, block: &[u8]) -> bool {
         let is_notice = block == BEGINS || block == ENDS;
         if is_notice {
             self.feed(id).has_consistent_origin = block == BEGINS;

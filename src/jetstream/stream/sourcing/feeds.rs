@@ -43,7 +43,7 @@ impl<'a> Feeds<'a> {
     }
 
     /// Handles a message received on a feed's subscription.
-    pub fn take_from_origin(
+    pub fn handle_origin_message(
         &mut self,
         id: FeedId,
         message: &Publication<'_>,
@@ -54,21 +54,21 @@ impl<'a> Feeds<'a> {
         if let Some(own) = self.sourcing
             && own.feeds.contains_key(&id)
         {
-            own.take_delivery(&mut self.intake, id, message, quota);
+            own.handle_delivery(&mut self.intake, id, message, quota);
         }
     }
 
     /// Handles the response to a feed's request.
-    pub fn take_answer_of_origin(&mut self, id: FeedId, message: &Publication<'_>, time: Moment) {
+    pub fn handle_origin_response(&mut self, id: FeedId, message: &Publication<'_>, time: Moment) {
         self.intake.core.time = time;
         if let Some(own) = self.sourcing {
-            own.take_answer(self.intake.core, id, message);
+            own.handle_response(self.intake.core, id, message);
         }
     }
 
     /// Handles an origin's announcement of consistent reads. The mirror stops serving gets for its
     /// origin, and confirms the setting with a new request.
-    pub fn hear_of_consistent_origin(&mut self, time: Moment) {
+    pub fn handle_consistent_origin(&mut self, time: Moment) {
         self.intake.core.time = time;
         if let Some(own) = self.sourcing.as_mut().filter(|it| it.answers_for_origin)
             && let Some(id) = own.feeds.keys().next().copied()
@@ -87,7 +87,7 @@ impl<'a> Feeds<'a> {
                 if is_for_good {
                     own.delete_consumer(self.intake.core, id);
                 }
-                own.hang_up(id);
+                own.disconnect(id);
                 own.wake_at(id, Now::NEVER);
             }
             own.answer_for(None);

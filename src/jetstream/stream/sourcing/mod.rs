@@ -52,7 +52,7 @@ pub(super) use asking::{IDENTITY, SOURCE_PREFIX, identity_of};
 pub(super) use consistent_origin::{Notices, refusal_of_mirror};
 pub use feeds::Feeds;
 pub(super) use history::Mark;
-pub(super) use positions::{Learned, MARK_KEY, POSITIONS, are_positions};
+pub(super) use positions::{LearnedPositions, MARK_KEY, POSITIONS, are_positions};
 
 #[derive(Debug, Default)]
 pub(super) struct Sourcing {
@@ -83,7 +83,7 @@ const RETRY_MAX: Duration = Duration::from_secs(8);
 /// promptly when the origin is recreated.
 const RETRY_FOR_GONE_ORIGIN_MAX: Duration = Duration::from_millis(250);
 /// Maximum number of feed timers handled in one slice.
-const WAKES_A_SLICE: usize = 32;
+const WAKES_PER_SLICE: usize = 32;
 
 impl Sourcing {
     #[inline]
@@ -143,7 +143,7 @@ impl Sourcing {
             {
                 self.delete_consumer(stream, id);
             }
-            self.hang_up(id);
+            self.disconnect(id);
             self.wake_at(id, Now::NEVER);
             self.by_key.remove(&key);
             let old = self.feeds.remove(&id).expect("each key has its feed");
@@ -174,7 +174,7 @@ impl Sourcing {
         }
         let rest = self.run_queues(intake, quota);
         let now = intake.core.time.now;
-        for _ in 0..WAKES_A_SLICE {
+        for _ in 0..WAKES_PER_SLICE {
             let Some((_, id)) = self.wakes.first().copied().filter(|(at, _)| *at <= now) else {
                 return rest;
             };
@@ -186,7 +186,7 @@ impl Sourcing {
                     break;
                 }
                 (Phase::Waiting, None) => self.ask(intake.core, id, None),
-                (Phase::Asking, None) => self.miss_answer(intake.core, id),
+                (Phase::Asking, None) => self.handle_response_timeout(intake.core, id),
                 (Phase::Reading, None) => self.watch(intake.core, id),
             }
         }
@@ -200,7 +200,7 @@ impl Sourcing {
     }
 
     /// Ends a feed's subscriptions, and drops its queued deliveries.
-    fn hang_up(&mut self, id: FeedId) {
+    fn disconnect(&mut self, id: FeedId) {
         self.end_request(id);
         let feed = self.feed(id);
         feed.phase = Phase::Waiting;
@@ -220,7 +220,7 @@ impl Sourcing {
 
     /// Schedules the creation of a new consumer after a delay. The position is kept.
     fn retry(&mut self, stream: &mut Core, id: FeedId) {
-        self.hang_up(id);
+        self.disconnect(id);
         self.ask_later(stream, id);
     }
 
@@ -240,12 +240,12 @@ impl Sourcing {
     }
 
     fn fail(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
-        self.show_error(id, error);
+        self.report_error(id, error);
         self.retry(stream, id);
         self.review_direct_gets(stream);
     }
 
-    fn show_error(&mut self, id: FeedId, error: ApiError) {
+    fn report_error(&mut self, id: FeedId, error: ApiError) {
         let feed = self.feed(id);
         if feed.error.as_ref() != Some(&error) {
             let name = &feed.source.name;

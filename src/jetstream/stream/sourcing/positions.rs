@@ -20,7 +20,7 @@ use crate::json::Time;
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
 use crate::stream::headers::{Name, PublishHeaders};
-use crate::stream::scan::next_headed;
+use crate::stream::scan::next_with_headers_from;
 use crate::stream::{Rest, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -45,12 +45,12 @@ type Saved = BTreeMap<String, (Sequence, String, Option<Mark>)>;
 
 /// The positions derived from the headers of copied messages.
 #[derive(Debug, Default)]
-pub(in crate::stream) struct Learned(Saved);
+pub(in crate::stream) struct LearnedPositions(Saved);
 
 /// Maximum number of derived positions. It exceeds the number of sources that a stream may have.
 const LEARNED_MAX: usize = 1 << 14;
 
-impl Learned {
+impl LearnedPositions {
     /// Updates the positions from the headers of the next message.
     pub(in crate::stream) fn learn(&mut self, block: &[u8]) {
         if let Some((key, sequence, identity)) = source_of(block)
@@ -227,7 +227,7 @@ impl Sourcing {
             if stream.log.meter.has_reached(slice) {
                 break Some(from);
             }
-            match next_headed(&mut stream.log, &mut from) {
+            match next_with_headers_from(&mut stream.log, &mut from) {
                 Ok(Some(message)) if source_of(&message.headers).is_some_and(|it| it.0 == key) => {
                     break None;
                 }
@@ -267,7 +267,7 @@ impl Feeds<'_> {
     }
 
     /// Creates the feeds of a stream that was restored from a backup.
-    pub(in crate::stream) fn begin_feeds_at(&mut self, learned: Learned) {
+    pub(in crate::stream) fn begin_feeds_at(&mut self, learned: LearnedPositions) {
         let positions = Positions {
             retired: learned.0,
             ..Positions::default()
@@ -288,7 +288,7 @@ impl Feeds<'_> {
 impl Sourcing {
     /// Writes the positions that have changed.
     #[inline]
-    pub(in crate::stream) fn note_positions(&mut self, stream: &mut Core) {
+    pub(in crate::stream) fn save_positions(&mut self, stream: &mut Core) {
         if !self.positions.unnoted.is_empty() && stream.role != Role::Following {
             self.write_positions(stream);
         }

@@ -74,7 +74,7 @@ impl Sourcing {
         if reading.is_durable && probed_for < probed_max && is_token(&reading.consumer) {
             if probed_for >= PROBED_QUIETLY_FOR {
                 let error = feed.failure("the origin does not answer");
-                self.show_error(id, error);
+                self.report_error(id, error);
             }
             return self.probe(stream, id);
         }
@@ -102,7 +102,7 @@ impl Sourcing {
 
     /// Handles the response to a probe. Whatever it says, it arrived after everything that the
     /// consumer had sent.
-    pub(super) fn take_answer_to_probe(&mut self, stream: &mut Core, id: FeedId) {
+    pub(super) fn handle_probe_response(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let now = stream.time.now;
         let has_probed = feed.reading.as_ref().is_some_and(|it| it.probe.is_some());

@@ -40,7 +40,7 @@ enum Outcome {
 /// Maximum size of the queued deliveries of all feeds of a stream. One flow control window is half
 /// of this.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
-const QUEUED_A_SLICE: usize = 256;
+const QUEUED_PER_SLICE: usize = 256;
 /// A mirror has caught up once fewer messages than this remain.
 const CAUGHT_UP_BELOW: u64 = 10;
 /// If heartbeats repeat the same flow control request for this long, the responses are not
@@ -50,14 +50,14 @@ const STALLED_AFTER: Duration = Duration::from_millis(1500);
 const LOSSES_SHOWN: u32 = 2;
 
 impl Sourcing {
-    pub(super) fn take_delivery(
+    pub(super) fn handle_delivery(
         &mut self,
         intake: &mut Intake<'_>,
         id: FeedId,
         message: &Publication<'_>,
         quota: &Quota,
     ) {
-        if message.reply.is_empty() && self.take_notice(intake.core, id, message.headers) {
+        if message.reply.is_empty() && self.handle_notice(intake.core, id, message.headers) {
             return;
         }
         let mut feed = self.feed(id);
@@ -75,7 +75,7 @@ impl Sourcing {
                 Outcome::Done => return,
                 Outcome::Broken => return self.retry_after_loss(intake.core, id),
                 Outcome::Outdated => return self.leave_old_history(intake.core, id),
-                Outcome::Later(error) => error.into_iter().for_each(|it| self.show_error(id, it)),
+                Outcome::Later(error) => error.into_iter().for_each(|it| self.report_error(id, it)),
             }
             self.feed(id).reading().stuck_since = now;
             self.behind.push_back(id);
@@ -95,7 +95,7 @@ impl Sourcing {
 
     /// Handles one slice of the queued deliveries, round-robin among the feeds.
     pub(super) fn run_queues(&mut self, intake: &mut Intake<'_>, quota: &Quota) -> Rest {
-        let mut slice = Slice::new(&intake.core.log, QUEUED_A_SLICE);
+        let mut slice = Slice::new(&intake.core.log, QUEUED_PER_SLICE);
         let bytes = intake.core.log.bytes();
         let mut stuck = 0;
         let mut has_taken = false;
@@ -117,7 +117,7 @@ impl Sourcing {
             let reading = self.feed(id).reading();
             if let Outcome::Later(error) = outcome {
                 reading.queue.put_back(queued);
-                error.into_iter().for_each(|it| self.show_error(id, it));
+                error.into_iter().for_each(|it| self.report_error(id, it));
                 self.behind.push_back(id);
                 stuck += 1;
                 continue;
@@ -276,7 +276,7 @@ impl Sourcing {
         stalled.take_if(|(known, _)| known != question);
         let (_, since) = stalled.get_or_insert_with(|| (question.to_vec(), now));
         if now.since(*since) >= STALLED_AFTER {
-            self.show_error(id, errors::SOURCE_FLOW_CONTROL_STALLED);
+            self.report_error(id, errors::SOURCE_FLOW_CONTROL_STALLED);
         }
         self.answer_flow_control(stream, id, question);
         Outcome::Done

@@ -54,7 +54,7 @@ impl World {
             let mut has_more = stream.renew_outdated_state();
             has_more |= stream.run(&Quota::UNLIMITED, at(now)) == Rest::More;
             has_more |= stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More;
-            has_more |= stream.can_go_on_with_change();
+            has_more |= stream.can_continue_change();
             stream.drain(&mut |message: &Outgoing<'_>| {
                 let body = [message.headers, message.payload].concat();
                 let parts = [message.to, message.reply, &body];
@@ -62,9 +62,12 @@ impl World {
                 true
             });
             has_more |= stream.catch_up();
-            let is_amid_change = stream.is_amid_change();
+            let has_change_in_progress = stream.has_change_in_progress();
             let mut orders = Vec::new();
-            stream.core.log.hold_back_commit_batches(is_amid_change);
+            stream
+                .core
+                .log
+                .hold_back_commit_batches(has_change_in_progress);
             if stream.core.log.durable() < stream.core.log.end() {
                 stream.core.log.flush();
             }
@@ -418,7 +421,7 @@ fn full_world() -> World {
 fn a_stop_stores_the_messages_that_wait_for_an_index() {
     let mut world = full_world();
     world.begin(&one_of_each(), SECOND);
-    assert!(world.stream.is_amid_change());
+    assert!(world.stream.has_change_in_progress());
     assert_eq!(world.stream.core.state().last, 22_001, "the others wait");
     // No turn follows a stop.
     loop {
@@ -476,7 +479,7 @@ fn an_ack_that_waits_for_the_index_holds_for_the_next_consumer_of_a_work_queue()
     world.take(&create("old"), SECOND);
     let deliveries = world.take(&request("MSG.NEXT.S.old", "100"), SECOND);
     world.begin(&Step::Ack(deliveries[50][1].clone()), SECOND);
-    assert!(world.stream.is_amid_change(), "no read is needed");
+    assert!(world.stream.has_change_in_progress(), "no read is needed");
     world.begin(&request("DELETE.S.old", ""), SECOND);
     let heard = world.take(&create("new"), SECOND);
     let [.., created] = heard.last().expect("an answer");
@@ -500,7 +503,7 @@ fn a_restart_finishes_the_removal_of_an_ack_whose_index_could_not_be_read() {
     let deliveries = world.take(&pull, SECOND);
     world.are_reads_failing = true;
     world.take(&Step::Ack(deliveries[50][1].clone()), SECOND);
-    world.stream.note_positions();
+    world.stream.save_positions();
     world.settle(SECOND);
     assert!(world.stream.core.log.contains(51), "the removal is stuck");
 
@@ -514,7 +517,7 @@ fn a_restart_finishes_the_removal_of_an_ack_whose_index_could_not_be_read() {
     world.settle(SECOND);
     assert_eq!(world.stream.core.state().messages, 199);
     assert!(!world.stream.core.log.contains(51));
-    world.stream.note_positions();
+    world.stream.save_positions();
     assert!(
         world
             .stream

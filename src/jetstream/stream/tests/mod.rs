@@ -316,7 +316,7 @@ fn pull(stream: &mut Stream, name: &str, count: usize) -> Vec<DeliveryNumbers> {
 }
 
 fn ack(stream: &mut Stream, name: &str, numbers: &DeliveryNumbers) {
-    let is_there = stream.tell_consumer(name, at(2), |consumer, _, outputs| {
+    let is_there = stream.with_consumer(name, at(2), |consumer, _, outputs| {
         consumer.ack(numbers, b"+ACK", b"", at(2), &mut Everybody, outputs);
     });
     assert!(is_there);

@@ -10,7 +10,7 @@ use super::{Lifetime, Timers};
 use crate::config::StreamConfig;
 use crate::stream::Rest;
 use crate::stream::headers::{Name, PublishHeaders};
-use crate::stream::scan::next_headed;
+use crate::stream::scan::next_with_headers_from;
 use std::fmt::Debug;
 use trunkline_log::{Log, Sequence};
 
@@ -72,7 +72,7 @@ impl Timers {
             if log.meter.has_reached(slice) {
                 break Rest::More;
             }
-            let message = match next_headed(log, &mut from) {
+            let message = match next_with_headers_from(log, &mut from) {
                 Ok(Some(message)) => message,
                 Ok(None) => {
                     self.unknown = Unknown::default();

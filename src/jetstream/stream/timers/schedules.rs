@@ -34,7 +34,7 @@ use crate::schedule::Schedule;
 use crate::stream::Publication;
 use crate::stream::headers::{Name, PublishHeaders};
 use crate::stream::saved::work;
-use crate::stream::scan::{Headed, Unread};
+use crate::stream::scan::{MessageHeaders, Unread};
 use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -45,7 +45,7 @@ use trunkline_protocols::protocol::headers;
 
 /// The parsed schedule headers of a message.
 #[derive(Debug)]
-struct Order<'a> {
+struct ScheduleHeaders<'a> {
     schedule: Schedule,
     /// This field and the following ones are empty if their header is absent.
     lifetime: &'a [u8],
@@ -59,7 +59,7 @@ struct Order<'a> {
 pub(in crate::stream) struct Schedules {
     times: Timetable,
     by_subject: BTreeMap<SubjectId, Sequence>,
-    known: BTreeMap<Sequence, Known>,
+    known: BTreeMap<Sequence, ScheduleEntry>,
     /// The time and sequence up to which all schedules have fired.
     run_up_to: (u64, Sequence),
     /// Whether a due message is being read from disk.
@@ -68,7 +68,7 @@ pub(in crate::stream) struct Schedules {
 
 /// A message with a schedule.
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct ScheduleEntry {
     subject: SubjectId,
     /// When the schedule is first due.
     first: u64,
@@ -93,7 +93,7 @@ const KNOWN_BYTES: usize = 64;
 
 impl Schedules {
     /// Sets a subject's schedule, replacing any earlier one.
-    fn insert(&mut self, sequence: Sequence, known: Known) {
+    fn insert(&mut self, sequence: Sequence, known: ScheduleEntry) {
         self.end(known.subject);
         self.by_subject.insert(known.subject, sequence);
         self.known.insert(sequence, known);
@@ -197,8 +197,8 @@ impl Schedules {
     }
 }
 
-impl<'a> Order<'a> {
-    fn read(block: &'a [u8]) -> Result<Order<'a>, ApiError> {
+impl<'a> ScheduleHeaders<'a> {
+    fn read(block: &'a [u8]) -> Result<ScheduleHeaders<'a>, ApiError> {
         let header = |name: &str| {
             let mut all = headers::iter(block);
             let found = all.find(|(own, _)| *own == name.as_bytes());
@@ -212,7 +212,7 @@ impl<'a> Order<'a> {
             None => None,
         };
         let pattern = text(header("Nats-Schedule").unwrap_or_default());
-        Ok(Order {
+        Ok(ScheduleHeaders {
             schedule: Schedule::read(pattern, zone)
                 .ok_or(errors::MESSAGE_SCHEDULES_PATTERN_INVALID)?,
             lifetime: header("Nats-Schedule-TTL").unwrap_or_default(),
@@ -301,7 +301,7 @@ pub(in crate::stream) fn check_schedule(
     if !config.allow_msg_schedules {
         return Err(errors::MESSAGE_SCHEDULES_DISABLED);
     }
-    let order = Order::read(message.headers)?;
+    let order = ScheduleHeaders::read(message.headers)?;
     order.check(message.subject.as_bytes(), config)?;
     match publish_headers.get(Name::Rollup) {
         None | Some(b"sub") => Ok(true),
@@ -330,7 +330,7 @@ impl Schedules {
     pub(super) fn adopt(
         &mut self,
         log: &Log,
-        message: &Headed,
+        message: &MessageHeaders,
         publish_headers: &PublishHeaders<'_>,
         now: u64,
     ) {
@@ -383,9 +383,9 @@ impl Schedules {
         doubts: u64,
     ) {
         log.meter.count(price::SCHEDULE);
-        let order = Order::read(block).ok();
+        let order = ScheduleHeaders::read(block).ok();
         if let Some(first) = order.and_then(|order| order.schedule.first(stored, from)) {
-            let known = Known {
+            let known = ScheduleEntry {
                 subject,
                 first,
                 doubts,
@@ -520,7 +520,7 @@ impl Schedules {
                 return Ok(None);
             }
         };
-        let order = Order::read(&own.0).ok();
+        let order = ScheduleHeaders::read(&own.0).ok();
         let Some(order) = order.filter(|order| is_publishable(order.target)) else {
             self.removed(sequence);
             return Ok(None);

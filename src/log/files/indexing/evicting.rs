@@ -3,10 +3,10 @@
 use super::{Indexer, Pinned};
 use crate::files::orders::Purpose;
 use crate::format::file_op::FileNumber;
-use crate::messages::content::{Need, Shortage};
+use crate::messages::content::{Shortage, Usage};
 
 /// Maximum number of summaries built per sweep. Each takes about 100 µs.
-const SUMMARIES_A_LAP: usize = 2;
+const SUMMARIES_PER_SWEEP: usize = 2;
 
 /// Number of preceding segments that are aged towards eviction when a segment is closed or loaded.
 /// Sequential writers and readers thus leave no entries cached behind them.
@@ -23,15 +23,15 @@ impl Indexer<'_> {
             let segment = &self.messages.segments[index];
             match (segment.need.get(), shortage) {
                 _ if self.is_pinned(index) => self.evict(index),
-                (Need::Awaited, Shortage::Bytes(_)) => {}
-                (Need::Awaited, Shortage::None) => segment.need.set(Need::Used),
-                (Need::Used, _) => segment.need.set(Need::Unused),
-                (Need::Unused, _) if segment.has_summary() => self.evict(index),
-                (Need::Unused, _) if summaries < SUMMARIES_A_LAP => {
+                (Usage::Awaited, Shortage::Bytes(_)) => {}
+                (Usage::Awaited, Shortage::None) => segment.need.set(Usage::Used),
+                (Usage::Used, _) => segment.need.set(Usage::Unused),
+                (Usage::Unused, _) if segment.has_summary() => self.evict(index),
+                (Usage::Unused, _) if summaries < SUMMARIES_PER_SWEEP => {
                     summaries += 1;
                     self.evict(index);
                 }
-                (Need::Unused, _) => {}
+                (Usage::Unused, _) => {}
             }
         }
     }
@@ -50,9 +50,9 @@ impl Indexer<'_> {
             let is_cached = || self.index.cached.contains_key(&segment.number());
             match segment.need.get() {
                 _ if !is_unchanged || !is_cached() => {}
-                Need::Awaited => {}
-                Need::Used => segment.need.set(Need::Unused),
-                Need::Unused => self.evict(index),
+                Usage::Awaited => {}
+                Usage::Used => segment.need.set(Usage::Unused),
+                Usage::Unused => self.evict(index),
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use super::{Indexer, Indexing};
 use crate::format::file_op::{FileNumber, FileResult, Work};
-use crate::messages::content::Need;
+use crate::messages::content::Usage;
 use crate::messages::wanted::Part;
 
 /// Maximum number of in-flight reads of whole indexes.
@@ -11,7 +11,7 @@ const WHOLE_READS_MAX: usize = 4;
 
 impl Indexer<'_> {
     /// Submits reads for the requested entries.
-    pub(super) fn order_reads(&mut self) {
+    pub(super) fn submit_index_reads(&mut self) {
         let wanted = self.messages.wanted.parts_mut();
         let are_whole = wanted
             .iter()
@@ -36,7 +36,7 @@ impl Indexer<'_> {
                     let place = match *part {
                         Part::Whole => file.place_of(file.all_blocks()),
                         Part::Block(block) => file.place_of(block..block + 1),
-                        Part::Postings(block) => file.place_of_postings(block..block + 1),
+                        Part::Postings(block) => file.range_of_postings(block..block + 1),
                     };
                     let offset = place.start;
                     let bytes = place.end - place.start;
@@ -85,7 +85,7 @@ impl Indexer<'_> {
                 Part::Postings(block) => segment.load_postings(block, bytes),
             });
             if loaded.is_some() {
-                segment.need.set(Need::Awaited);
+                segment.need.set(Usage::Awaited);
                 index.cache(segment);
                 index.recount(segment);
                 if part == Part::Whole {
@@ -111,15 +111,15 @@ impl Indexer<'_> {
         };
         let segment = &mut self.messages.segments[at];
         match read {
-            Ok(bytes) if rebuild.take_in(bytes, segment, &self.messages.subjects) => {
-                segment.keep_left(&mut rebuild.found);
+            Ok(bytes) if rebuild.collect_entries(bytes, segment, &self.messages.subjects) => {
+                segment.retain_live(&mut rebuild.found);
                 if segment.is_cold() {
                     self.messages.load_collected_cold(at, rebuild.found)
                 } else {
                     segment.load_collected(rebuild.found)
                 }
                 let segment = &mut self.messages.segments[at];
-                segment.need.set(Need::Awaited);
+                segment.need.set(Usage::Awaited);
                 index.write_later(file);
                 return index.recount(segment);
             }

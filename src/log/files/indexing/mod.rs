@@ -21,12 +21,12 @@ mod writing;
 use super::Files;
 use super::checkpointing::Checkpoints;
 use super::compaction::Compactor;
-use super::orders::Orders;
+use super::orders::FileOpQueue;
 use super::reading::READ_ATTEMPTS;
 use super::states::StateLocations;
 use crate::format::file_op::{FileNumber, FileResult};
 use crate::messages::Messages;
-use crate::messages::content::{Need, Shortage};
+use crate::messages::content::{Shortage, Usage};
 use crate::messages::segment::{InFiles, IndexFile, Segment};
 use crate::messages::segments::Segments;
 use crate::messages::wanted::Part;
@@ -192,7 +192,7 @@ impl IndexFiles {
     pub(crate) fn evict_soon(&mut self, segment: &Segment) {
         self.pinned = Pinned::Nothing;
         if segment.index_file.is_none() && !segment.is_evicted() {
-            segment.need.set(Need::Unused);
+            segment.need.set(Usage::Unused);
             self.write_later(segment.number());
         }
     }
@@ -228,7 +228,7 @@ impl IndexFiles {
 pub(crate) struct Indexer<'a> {
     index: &'a mut IndexFiles,
     messages: &'a mut Messages,
-    orders: &'a mut Orders,
+    orders: &'a mut FileOpQueue,
     compactor: &'a Compactor,
     checkpoints: &'a mut Checkpoints,
     states: &'a mut StateLocations,
@@ -275,10 +275,10 @@ impl Indexer<'_> {
             self.free(Shortage::Bytes(u64::MAX));
         }
         if has_reads {
-            self.order_reads();
+            self.submit_index_reads();
         }
         if has_writes {
-            self.order_write();
+            self.submit_index_write();
         }
         self.order_unfolding();
     }

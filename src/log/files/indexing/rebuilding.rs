@@ -47,7 +47,12 @@ impl Rebuild {
 
     /// Collects the entries in the bytes just read. Returns whether the end of the file was
     /// reached.
-    pub(super) fn take_in(&mut self, bytes: &[u8], segment: &Segment, names: &Subjects) -> bool {
+    pub(super) fn collect_entries(
+        &mut self,
+        bytes: &[u8],
+        segment: &Segment,
+        names: &Subjects,
+    ) -> bool {
         let mut found = std::mem::take(&mut self.found);
         let has_ended = self.scan(bytes, segment, |record, place| {
             if let Record::Message(message) = record
@@ -60,8 +65,8 @@ impl Rebuild {
         has_ended
     }
 
-    /// Like [`Rebuild::take_in`], but calls `each` with every intact record, its offset and its
-    /// length.
+    /// Like [`Rebuild::collect_entries`], but calls `each` with every intact record, its offset and
+    /// its length.
     pub(super) fn scan(
         &mut self,
         mut rest: &[u8],

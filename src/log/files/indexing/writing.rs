@@ -2,7 +2,7 @@
 
 use super::{Indexer, Indexing, Pinned};
 use crate::format::file_op::{FileNumber, FileResult, Work};
-use crate::messages::content::Need;
+use crate::messages::content::Usage;
 use crate::messages::segment::{BLOCK_ENTRIES, IndexFile, Segment};
 use crate::messages::wanted::Part;
 
@@ -16,7 +16,7 @@ const REST_DOUBLINGS_MAX: u32 = 8;
 impl Indexer<'_> {
     /// Submits the next index write. Only one runs at a time, since each takes memory and part of a
     /// turn.
-    pub(super) fn order_write(&mut self) {
+    pub(super) fn submit_index_write(&mut self) {
         let least = if self.index.is_eager { 1 } else { MESSAGES_MIN };
         while let Some(number) = self.index.unwritten.first().copied()
             && self.index.rests == 0
@@ -124,7 +124,7 @@ impl Indexer<'_> {
         self.index.recount(segment);
         // The next start learns of the index file only from a checkpoint.
         self.checkpoints.last = None;
-        if segment.need.get() == Need::Unused {
+        if segment.need.get() == Usage::Unused {
             self.evict(index);
         }
         self.age_before(number);

@@ -4,7 +4,7 @@
 //! sorts its entries by subject once.
 
 use super::{Entry, Segment};
-use crate::messages::subjects::Unknown;
+use crate::messages::subjects::SubjectEnd;
 use crate::{Sequence, SubjectId};
 
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl Segment {
     pub(crate) fn neighbour(
         &mut self,
         id: SubjectId,
-        end: Unknown,
+        end: SubjectEnd,
         gone: Sequence,
         visits: &mut usize,
     ) -> Option<Sequence> {
@@ -45,11 +45,11 @@ impl Segment {
             entry.subject() == id
         };
         let found = match end {
-            Unknown::First => self.among_sorted(id, end, gone).or_else(|| {
+            SubjectEnd::First => self.among_sorted(id, end, gone).or_else(|| {
                 let found = self.from(sorted_end.max(gone + 1)).find(is_it);
                 found.map(|(sequence, _)| sequence)
             }),
-            Unknown::Last => {
+            SubjectEnd::Last => {
                 let mut unsorted = self.before(gone).take_while(|(at, _)| *at >= sorted_end);
                 let found = unsorted.find(is_it).map(|(sequence, _)| sequence);
                 found.or_else(|| self.among_sorted(id, end, gone))
@@ -62,11 +62,11 @@ impl Segment {
         found
     }
 
-    fn among_sorted(&self, id: SubjectId, end: Unknown, gone: Sequence) -> Option<Sequence> {
+    fn among_sorted(&self, id: SubjectId, end: SubjectEnd, gone: Sequence) -> Option<Sequence> {
         let sorted = &self.by_subject.as_ref()?.sorted;
         let from = (
             id.0,
-            self.distance_to(gone + u64::from(end == Unknown::First)),
+            self.distance_to(gone + u64::from(end == SubjectEnd::First)),
         );
         let (before, after) = sorted.split_at(sorted.partition_point(|key| *key < from));
         let is_its = |(subject, _): &&(u32, u32)| *subject == id.0;
@@ -75,8 +75,8 @@ impl Segment {
             self.entry(sequence).map(|_| sequence)
         };
         match end {
-            Unknown::First => after.iter().take_while(is_its).find_map(if_left),
-            Unknown::Last => before.iter().rev().take_while(is_its).find_map(if_left),
+            SubjectEnd::First => after.iter().take_while(is_its).find_map(if_left),
+            SubjectEnd::Last => before.iter().rev().take_while(is_its).find_map(if_left),
         }
     }
 

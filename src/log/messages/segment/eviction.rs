@@ -130,7 +130,7 @@ impl Segment {
     }
 
     /// Drops the entries in `found` whose messages were removed while the file was being read.
-    pub(crate) fn keep_left(&self, found: &mut Vec<Entry>) {
+    pub(crate) fn retain_live(&self, found: &mut Vec<Entry>) {
         found.retain(|entry| self.contains(self.sequence_of(entry)));
     }
 
@@ -146,7 +146,7 @@ impl Segment {
         } else {
             self.renumber(&mut entries, summary)?
         }
-        self.take_back(entries);
+        self.restore_entries(entries);
         Some(())
     }
 
@@ -204,11 +204,11 @@ impl Segment {
     /// not find are kept as damaged.
     pub(crate) fn load_collected(&mut self, found: Vec<Entry>) {
         if self.add_up(&found) {
-            return self.take_back(found);
+            return self.restore_entries(found);
         }
         let completed = self.complete(&found).filter(|all| self.add_up(all));
         let completed = completed.or_else(|| self.complete(&[]));
-        self.take_back(completed.expect("a summary adds up"));
+        self.restore_entries(completed.expect("a summary adds up"));
     }
 
     /// The messages of a cold segment that [`Segment::collect`] did not find.
@@ -222,10 +222,10 @@ impl Segment {
     pub(crate) fn load_completed(&mut self, found: &[Entry], subjects: Vec<SubjectId>) {
         let mut subjects = subjects.into_iter();
         let all = self.fill_up(found, |_| subjects.next());
-        self.take_back(all.expect("its records have the sizes that it has counted"));
+        self.restore_entries(all.expect("its records have the sizes that it has counted"));
     }
 
-    fn take_back(&mut self, entries: Vec<Entry>) {
+    fn restore_entries(&mut self, entries: Vec<Entry>) {
         self.set_entries(entries);
         self.is_evicted = false;
     }

@@ -97,7 +97,7 @@ impl IndexFile {
         };
 
         let of_entries = file.all_blocks().map(|it| file.place_of(it..it + 1));
-        let of_postings = (0..file.postings.len()).map(|it| file.place_of_postings(it..it + 1));
+        let of_postings = (0..file.postings.len()).map(|it| file.range_of_postings(it..it + 1));
         for place in of_entries.chain(of_postings) {
             let start = place.start as usize;
             let end = place.end as usize;
@@ -119,7 +119,7 @@ impl IndexFile {
             .then_some(content)
     }
 
-    /// Like [`IndexFile::read`], for the bytes at [`IndexFile::place_of_postings`].
+    /// Like [`IndexFile::read`], for the bytes at [`IndexFile::range_of_postings`].
     pub(super) fn read_postings(
         &self,
         blocks: Range<usize>,
@@ -128,7 +128,7 @@ impl IndexFile {
     ) -> Option<Vec<Posting>> {
         let mut all = Vec::with_capacity(blocks.len() * 2 * BLOCK_ENTRIES);
         for block in blocks {
-            let place = self.place_of_postings(block..block + 1);
+            let place = self.range_of_postings(block..block + 1);
             postings::read(self.verified(place, &mut bytes, segment)?, &mut all)?;
         }
         all.is_sorted_by(|one, next| one < next).then_some(all)
@@ -175,7 +175,7 @@ impl IndexFile {
         start(blocks.start)..start(blocks.end)
     }
 
-    pub(crate) fn place_of_postings(&self, blocks: Range<usize>) -> Range<u32> {
+    pub(crate) fn range_of_postings(&self, blocks: Range<usize>) -> Range<u32> {
         let start = |block: usize| match block.checked_sub(1) {
             Some(before) => self.postings[before].end,
             None => self.place_of(self.all_blocks()).end,
@@ -183,8 +183,8 @@ impl IndexFile {
         start(blocks.start)..start(blocks.end)
     }
 
-    pub(crate) fn place_of_all_postings(&self) -> Range<u32> {
-        self.place_of_postings(0..self.postings.len())
+    pub(crate) fn range_of_all_postings(&self) -> Range<u32> {
+        self.range_of_postings(0..self.postings.len())
     }
 
     pub(super) fn memory(&self) -> usize {

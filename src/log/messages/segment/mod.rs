@@ -30,7 +30,7 @@ pub(crate) use summary::Summary;
 use crate::format::file_op::FileNumber;
 use crate::format::head::{self, Previous};
 use crate::format::record::{self, Record, Salt, length};
-use crate::messages::content::{Content, Need};
+use crate::messages::content::{Content, Usage};
 use crate::messages::subjects::SubjectId;
 use crate::messages::tally::tally;
 use crate::{NewMessage, Sequence, Storage, Stored, SubjectState};
@@ -78,7 +78,7 @@ pub(crate) struct Segment {
     /// This segment's contribution to the log's total.
     pub(crate) in_files: InFiles,
     /// How the entries were used since the cache last visited them.
-    pub(crate) need: Cell<Need>,
+    pub(crate) need: Cell<Usage>,
     pub(crate) content: Content,
     /// `None` in a memory log.
     pub(crate) file: Option<SegmentFile>,
@@ -172,7 +172,7 @@ impl Segment {
             by_subject: None,
             index_file: None,
             in_files: InFiles::default(),
-            need: Cell::new(Need::Unused),
+            need: Cell::new(Usage::Unused),
             content: Content::new(place),
             file,
         }
@@ -473,7 +473,7 @@ impl Segment {
     /// Closes the segment to new messages. Only accesses from now on count as uses of its entries.
     pub(crate) fn close(&mut self) {
         self.entries.shrink_to_fit();
-        self.need.set(Need::Unused);
+        self.need.set(Usage::Unused);
     }
 
     /// Checks that the entries are ordered and agree with the counts.

@@ -11,7 +11,7 @@
 
 use super::{Segment, index_file::PostingBlock};
 use crate::Sequence;
-use crate::messages::content::Need;
+use crate::messages::content::Usage;
 use crate::messages::subjects::SubjectState;
 use std::ops::Range;
 use trunkline_base::codec::{Put, Take};
@@ -88,8 +88,8 @@ impl Segment {
     }
 
     /// Records that a search has finished with this segment.
-    pub(crate) fn note_use(&self) {
-        self.need.set(Need::Used);
+    pub(crate) fn mark_used(&self) {
+        self.need.set(Usage::Used);
     }
 
     /// Computes each subject number's count, first and last message from all postings. `None`

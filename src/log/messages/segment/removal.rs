@@ -3,7 +3,7 @@
 use super::entry::REMOVED;
 use super::{Entry, Segment};
 use crate::format::record::length;
-use crate::messages::content::Need;
+use crate::messages::content::Usage;
 use crate::messages::subjects::SubjectId;
 use crate::{Sequence, SubjectState};
 
@@ -27,7 +27,7 @@ impl Segment {
     /// removed, the next one's entry must be in memory too.
     #[cold]
     fn end_cold_removal(&mut self, distance: u32) {
-        self.need.set(Need::Used);
+        self.need.set(Usage::Used);
         if self.alive == 0 {
             self.summary = None;
             self.is_evicted = false;
@@ -46,7 +46,7 @@ impl Segment {
     /// Removes the first message in `from..=last`, and its successors in that range for as long as
     /// they have the same subject. Returns that subject, with the first, last and number of the
     /// removed messages.
-    pub(crate) fn remove_alike(
+    pub(crate) fn remove_same_subject_run(
         &mut self,
         from: Sequence,
         last: Sequence,
@@ -101,7 +101,7 @@ impl Segment {
     fn end_removals(&mut self) {
         self.summary = None;
         self.has_new_removals = true;
-        self.need.set(Need::Used);
+        self.need.set(Usage::Used);
         while self
             .entries
             .get(self.first)

@@ -26,7 +26,7 @@ pub(crate) struct Rows {
     marks: Box<[(SubjectId, u32)]>,
 }
 
-const ROWS_A_MARK: usize = 32;
+const ROWS_PER_MARK: usize = 32;
 
 impl Rows {
     pub(super) fn new(base: Sequence, subjects: &[(SubjectId, SubjectState)]) -> Rows {
@@ -34,7 +34,7 @@ impl Rows {
         let mut marks = Vec::new();
         let mut before = SubjectId(0);
         for (index, (id, state)) in subjects.iter().enumerate() {
-            if index > 0 && index % ROWS_A_MARK == 0 {
+            if index > 0 && index % ROWS_PER_MARK == 0 {
                 marks.push((before, length(bytes.len())));
             }
             let has_several = state.count > 1;

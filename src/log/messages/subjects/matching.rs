@@ -6,13 +6,13 @@
 //! Invariant: siblings keep their order, and a new one is inserted first. A walk that pauses
 //! therefore finds every subject that exists throughout the walk exactly once.
 
-use super::node::{Holds, Node};
+use super::node::{Node, NodePayload};
 use super::pins::Pin;
 use super::{NONE, SubjectId, Subjects};
 use trunkline_base::subject;
 
 /// Number of bytes that take as long to hash as one node takes to visit.
-const TOKEN_BYTES_A_VISIT: usize = 128;
+const TOKEN_BYTES_PER_VISIT: usize = 128;
 
 /// The node that a walk visits next.
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +87,7 @@ impl Subjects {
         if is_wildcard(token) {
             return Some(first);
         }
-        *visits = visits.saturating_sub(token.len() / TOKEN_BYTES_A_VISIT);
+        *visits = visits.saturating_sub(token.len() / TOKEN_BYTES_PER_VISIT);
         // An only child is usually next to its parent in memory, while looking up its edge would
         // miss the cache.
         match node.next {
@@ -98,7 +98,7 @@ impl Subjects {
 
     pub(in crate::messages) fn bookmark(&self, stop: Stop) -> Bookmark {
         // An empty node keeps its pin entry until a removal can prune it from the trie.
-        let is_needed = |at| self.nodes.get(at).map(Node::holds) != Some(Holds::Nothing);
+        let is_needed = |at| self.nodes.get(at).map(Node::holds) != Some(NodePayload::Nothing);
         for _ in 0..2 {
             self.pins.sweep(is_needed);
         }

@@ -24,7 +24,7 @@ mod tokens;
 
 use crate::Sequence;
 use crate::buffers::is_oversized;
-use node::{Details, Holds, Node};
+use node::{Details, Node, NodePayload};
 use pins::Pins;
 use std::collections::VecDeque;
 use tokens::Tokens;
@@ -60,10 +60,10 @@ impl SubjectState {
         self.first
     }
 
-    pub(crate) fn end(self, end: Unknown) -> Sequence {
+    pub(crate) fn end(self, end: SubjectEnd) -> Sequence {
         match end {
-            Unknown::First => self.first,
-            Unknown::Last => self.last,
+            SubjectEnd::First => self.first,
+            SubjectEnd::Last => self.last,
         }
     }
 
@@ -78,7 +78,7 @@ impl SubjectState {
 
 /// The end of a dense subject that a removal has left unknown, and that the log must search for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unknown {
+pub(crate) enum SubjectEnd {
     First,
     Last,
 }
@@ -177,9 +177,9 @@ impl Subjects {
     #[inline]
     pub(crate) fn state(&self, id: SubjectId) -> Option<SubjectState> {
         match self.nodes.get(id.0)?.holds() {
-            Holds::Nothing | Holds::Children(_) => None,
-            Holds::Message(sequence) => Some(SubjectState::of_one(sequence)),
-            Holds::Details(key) => Some(self.details[key].state),
+            NodePayload::Nothing | NodePayload::Children(_) => None,
+            NodePayload::Message(sequence) => Some(SubjectState::of_one(sequence)),
+            NodePayload::Details(key) => Some(self.details[key].state),
         }
     }
 
@@ -253,8 +253,8 @@ impl Subjects {
     #[inline]
     pub(super) fn add_to(&mut self, id: SubjectId, sequence: Sequence) {
         let node = &mut self.nodes[id.0];
-        if node.holds() == Holds::Nothing {
-            node.hold(Holds::Message(sequence));
+        if node.holds() == NodePayload::Nothing {
+            node.hold(NodePayload::Message(sequence));
             self.len += 1;
         } else {
             let Details { state, between, .. } = self.details_of(id.0);
@@ -302,19 +302,19 @@ impl Subjects {
     /// disk.
     pub(crate) fn drop_lists(&mut self, ids: impl Iterator<Item = SubjectId>) {
         for id in ids {
-            if let Holds::Details(key) = self.nodes[id.0].holds() {
+            if let NodePayload::Details(key) = self.nodes[id.0].holds() {
                 self.details[key].between = VecDeque::new();
             }
         }
     }
 
     /// Removes one message of a subject. Returns the end that the log must search for, if any.
-    pub(crate) fn remove(&mut self, id: SubjectId, sequence: Sequence) -> Option<Unknown> {
+    pub(crate) fn remove(&mut self, id: SubjectId, sequence: Sequence) -> Option<SubjectEnd> {
         self.forget_emptied();
         let node = &mut self.nodes[id.0];
-        let Holds::Details(key) = node.holds() else {
-            assert!(node.holds() == Holds::Message(sequence), "it has it");
-            node.hold(Holds::Nothing);
+        let NodePayload::Details(key) = node.holds() else {
+            assert!(node.holds() == NodePayload::Message(sequence), "it has it");
+            node.hold(NodePayload::Nothing);
             self.len -= 1;
             self.emptied = id.0;
             return None;
@@ -328,8 +328,8 @@ impl Subjects {
             0 => (self.len, self.emptied) = (self.len - 1, id.0),
             1 if is_first => state.first = state.last,
             1 => state.last = state.first,
-            _ if between.is_empty() && is_first => return Some(Unknown::First),
-            _ if between.is_empty() => return is_last.then_some(Unknown::Last),
+            _ if between.is_empty() && is_first => return Some(SubjectEnd::First),
+            _ if between.is_empty() => return is_last.then_some(SubjectEnd::Last),
             _ => {
                 if is_first {
                     state.first = between.pop_front().expect("it is not empty");
@@ -350,7 +350,7 @@ impl Subjects {
 
     /// Removes the messages `gone` from a subject, which has no others between them. Returns the
     /// end that the log must search for, if any.
-    pub(super) fn remove_many(&mut self, id: SubjectId, gone: SubjectState) -> Option<Unknown> {
+    pub(super) fn remove_many(&mut self, id: SubjectId, gone: SubjectState) -> Option<SubjectEnd> {
         self.forget_emptied();
         let Details { state, between, .. } = self.details_of(id.0);
         *between = VecDeque::new();
@@ -361,8 +361,8 @@ impl Subjects {
             0 => (self.len, self.emptied) = (self.len - 1, id.0),
             1 if is_first => state.first = state.last,
             1 => state.last = state.first,
-            _ if is_first => return Some(Unknown::First),
-            _ => return (gone.last == state.last).then_some(Unknown::Last),
+            _ if is_first => return Some(SubjectEnd::First),
+            _ => return (gone.last == state.last).then_some(SubjectEnd::Last),
         }
         self.shrink(id.0);
         None
@@ -384,11 +384,11 @@ impl Subjects {
     }
 
     /// Sets the end that a search has found.
-    pub(crate) fn found(&mut self, id: SubjectId, end: Unknown, sequence: Sequence) {
+    pub(crate) fn found(&mut self, id: SubjectId, end: SubjectEnd, sequence: Sequence) {
         let state = &mut self.details_of(id.0).state;
         match end {
-            Unknown::First => state.first = sequence,
-            Unknown::Last => state.last = sequence,
+            SubjectEnd::First => state.first = sequence,
+            SubjectEnd::Last => state.last = sequence,
         }
         assert!(state.first < state.last, "it has several messages");
     }
@@ -397,7 +397,7 @@ impl Subjects {
     #[inline]
     fn details_of(&mut self, at: u32) -> &mut Details {
         match self.nodes[at].holds() {
-            Holds::Details(key) => &mut self.details[key],
+            NodePayload::Details(key) => &mut self.details[key],
             _ => self.new_details(at),
         }
     }
@@ -405,17 +405,17 @@ impl Subjects {
     fn new_details(&mut self, at: u32) -> &mut Details {
         let node = &mut self.nodes[at];
         let (state, child) = match node.holds() {
-            Holds::Details(_) => unreachable!("the caller has looked"),
-            Holds::Nothing => (NO_MESSAGES, NONE),
-            Holds::Message(sequence) => (SubjectState::of_one(sequence), NONE),
-            Holds::Children(first) => (NO_MESSAGES, first),
+            NodePayload::Details(_) => unreachable!("the caller has looked"),
+            NodePayload::Nothing => (NO_MESSAGES, NONE),
+            NodePayload::Message(sequence) => (SubjectState::of_one(sequence), NONE),
+            NodePayload::Children(first) => (NO_MESSAGES, first),
         };
         let key = self.details.insert(Details {
             state,
             between: VecDeque::new(),
             child,
         });
-        node.hold(Holds::Details(key));
+        node.hold(NodePayload::Details(key));
         &mut self.details[key]
     }
 
@@ -423,14 +423,14 @@ impl Subjects {
     #[inline]
     fn shrink(&mut self, at: u32) {
         let node = &mut self.nodes[at];
-        let Holds::Details(key) = node.holds() else {
+        let NodePayload::Details(key) = node.holds() else {
             return;
         };
         let Details { state, child, .. } = &self.details[key];
         node.hold(match (state.count, *child) {
-            (0, NONE) => Holds::Nothing,
-            (0, first) => Holds::Children(first),
-            (1, NONE) => Holds::Message(state.last),
+            (0, NONE) => NodePayload::Nothing,
+            (0, first) => NodePayload::Children(first),
+            (1, NONE) => NodePayload::Message(state.last),
             _ => return,
         });
         self.details.remove(key);
@@ -461,9 +461,9 @@ impl Subjects {
     fn first_child(&self, parent: u32) -> u32 {
         match self.nodes.get(parent).map(Node::holds) {
             None => self.top,
-            Some(Holds::Nothing | Holds::Message(_)) => NONE,
-            Some(Holds::Children(first)) => first,
-            Some(Holds::Details(key)) => self.details[key].child,
+            Some(NodePayload::Nothing | NodePayload::Message(_)) => NONE,
+            Some(NodePayload::Children(first)) => first,
+            Some(NodePayload::Details(key)) => self.details[key].child,
         }
     }
 
@@ -494,10 +494,15 @@ impl Subjects {
     fn set_first_child(&mut self, parent: u32, child: u32) {
         match self.nodes.get_mut(parent) {
             None => self.top = child,
-            Some(node) if matches!(node.holds(), Holds::Nothing | Holds::Children(_)) => {
+            Some(node)
+                if matches!(
+                    node.holds(),
+                    NodePayload::Nothing | NodePayload::Children(_)
+                ) =>
+            {
                 node.hold(match child {
-                    NONE => Holds::Nothing,
-                    first => Holds::Children(first),
+                    NONE => NodePayload::Nothing,
+                    first => NodePayload::Children(first),
                 });
             }
             Some(_) => {
@@ -523,7 +528,8 @@ impl Subjects {
 
     /// Removes a node and its ancestors, as far as no subject or walk needs them.
     fn prune(&mut self, mut at: u32) {
-        while self.nodes.get(at).map(Node::holds) == Some(Holds::Nothing) && !self.pins.contains(at)
+        while self.nodes.get(at).map(Node::holds) == Some(NodePayload::Nothing)
+            && !self.pins.contains(at)
         {
             let node = self.nodes.remove(at).expect("it is there");
             let token = self.tokens.bytes(&node.token);

@@ -15,13 +15,13 @@ pub(super) struct Node {
     pub(super) parent: u32,
     pub(super) next: u32,
     pub(super) previous: u32,
-    /// A packed [`Holds`]. The upper half is one of the tags below, or part of a sequence.
+    /// A packed [`NodePayload`]. The upper half is one of the tags below, or part of a sequence.
     packed: u64,
 }
 
 /// The payload of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Holds {
+pub(super) enum NodePayload {
     Nothing,
     Message(Sequence),
     /// Holds the first child.
@@ -57,22 +57,22 @@ impl Node {
 
     #[inline]
     #[allow(clippy::cast_possible_truncation, reason = "the lower half is the key")]
-    pub(super) fn holds(&self) -> Holds {
+    pub(super) fn holds(&self) -> NodePayload {
         match self.packed >> 32 {
-            DETAILS => Holds::Details(self.packed as u32),
-            CHILDREN => Holds::Children(self.packed as u32),
-            _ if self.packed == 0 => Holds::Nothing,
-            _ => Holds::Message(self.packed),
+            DETAILS => NodePayload::Details(self.packed as u32),
+            CHILDREN => NodePayload::Children(self.packed as u32),
+            _ if self.packed == 0 => NodePayload::Nothing,
+            _ => NodePayload::Message(self.packed),
         }
     }
 
     #[inline]
-    pub(super) fn hold(&mut self, holds: Holds) {
+    pub(super) fn hold(&mut self, holds: NodePayload) {
         self.packed = match holds {
-            Holds::Nothing => 0,
-            Holds::Message(sequence) => sequence,
-            Holds::Children(first) => CHILDREN << 32 | u64::from(first),
-            Holds::Details(key) => DETAILS << 32 | u64::from(key),
+            NodePayload::Nothing => 0,
+            NodePayload::Message(sequence) => sequence,
+            NodePayload::Children(first) => CHILDREN << 32 | u64::from(first),
+            NodePayload::Details(key) => DETAILS << 32 | u64::from(key),
         };
         debug_assert_eq!(self.holds(), holds);
     }

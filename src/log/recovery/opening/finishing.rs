@@ -47,7 +47,7 @@ impl Opening {
         let has_states = files.states.files_with_values().all(is_there);
         let is_sound = self.report == Report::default() && has_states && end >= self.resumed_end;
         if self.resumed_bytes.is_some() && !is_sound {
-            return self.begin_again();
+            return self.start_over();
         }
         let own = &mut files.checkpoints;
         own.values.set(&self.states);

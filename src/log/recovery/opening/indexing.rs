@@ -23,7 +23,7 @@ const SEGMENTS_KEPT: usize = 8;
 
 /// With fewer messages per subject than this, eviction frees little, and the log may be a KV
 /// bucket.
-const MESSAGES_A_SUBJECT_MIN: u64 = 4;
+const MESSAGES_PER_SUBJECT_MIN: u64 = 4;
 
 impl IndexProgress {
     /// Returns fresh state for an opening that starts over.
@@ -48,7 +48,7 @@ impl Opening {
             return;
         };
         let is_worth = self.resumed_bytes.is_none()
-            && log.messages.len() > MESSAGES_A_SUBJECT_MIN * log.messages.subjects.len() as u64;
+            && log.messages.len() > MESSAGES_PER_SUBJECT_MIN * log.messages.subjects.len() as u64;
         let kept = match (indexer.is_eager, is_worth) {
             (true, _) => 1,
             (false, true) => SEGMENTS_KEPT,
@@ -80,7 +80,7 @@ impl Opening {
         }
         // A message erased after the checkpoint left no subject in its segment.
         if log.messages.cold.has_guessed && self.resumed_bytes.is_some() {
-            return Some(self.begin_again());
+            return Some(self.start_over());
         }
         log.files.as_mut()?.orders.set_next_ticket(self.next_ticket);
         log.files.as_mut()?.indexer(&mut log.messages).order_work();

@@ -335,11 +335,11 @@ impl Opening {
             Phase::Checkpoint(body) => self.read_head(body, results),
             Phase::Resuming(resuming) => self.resume(resuming, results),
             Phase::Content(asked) => self.begin_records(results, asked),
-            Phase::Records(records) => self.take_in(records),
+            Phase::Records(records) => self.replay_records(records),
             Phase::MoreRecords(mut records, asked) => match results.last() {
                 Some(Ok(bytes)) => {
                     records.scan.feed(bytes, asked);
-                    self.take_in(records)
+                    self.replay_records(records)
                 }
                 Some(Err(error)) => Step::Failed(*error),
                 None => Step::Failed(FileError::Failed),

@@ -59,7 +59,7 @@ impl Opening {
             if data.iter().all(|byte| *byte == 0) {
                 self.order(file.number, Work::Remove, false);
             } else if self.resumed_bytes.is_some() {
-                return self.begin_again();
+                return self.start_over();
             } else {
                 self.order(file.number, Work::Quarantine, false);
                 self.report.quarantined.push(file.number);
@@ -67,7 +67,7 @@ impl Opening {
             return self.read_next();
         };
         if file.is_headless_end && self.log.is_some() && file.number > self.headless_end {
-            return self.begin_again_before(file.number);
+            return self.start_over_before(file.number);
         }
         let start = file.resumed.unwrap_or(HEAD_BYTES);
         let mut scan = Scan::new([file.read_from(), start, file.bytes], salt, file.known)
@@ -83,7 +83,7 @@ impl Opening {
                 .map(|log| (log.messages.next, log.messages.last_time));
             let commit = scan.commit_before();
             if commit.map(|commit| (commit.next, commit.last_time)) != end {
-                return self.begin_again();
+                return self.start_over();
             }
         }
         self.phase = Phase::Records(Records {
@@ -98,9 +98,9 @@ impl Opening {
 
     /// Starts over because a headerless file turned out to be a segment. Its predecessor was read
     /// as the last segment, in which a damaged batch looks torn.
-    fn begin_again_before(&mut self, headless_end: FileNumber) -> Step {
+    fn start_over_before(&mut self, headless_end: FileNumber) -> Step {
         let quarantined = std::mem::take(&mut self.report.quarantined);
-        let step = self.begin_again();
+        let step = self.start_over();
         self.headless_end = headless_end;
         self.report.quarantined = quarantined;
         step
@@ -152,7 +152,7 @@ impl Opening {
     }
 
     /// Replays one slice of records.
-    pub(super) fn take_in(&mut self, mut records: Records) -> Step {
+    pub(super) fn replay_records(&mut self, mut records: Records) -> Step {
         for _ in 0..SLICE {
             if let Some(range) = records.to_erase.front_mut() {
                 let log = self.log.as_mut().expect("a segment has begun");
@@ -185,11 +185,11 @@ impl Opening {
                 if let Some(record) = record.and_then(parse) {
                     if let Record::ToErase(all) = record {
                         for range in ranges::read(all) {
-                            self.torn_erasures.note_order(&range);
+                            self.torn_erasures.record_erase_request(&range);
                             records.to_erase.push_back(range);
                         }
                     }
-                    self.take_in_record(&record, offset, bytes, &mut records.removed);
+                    self.replay_record(&record, offset, bytes, &mut records.removed);
                 }
             } else if let Some(found) = records.scan.next_batch() {
                 records.found.extend(found);
@@ -214,7 +214,7 @@ impl Opening {
                     .and_then(|log| log.messages.segments.back());
                 self.is_damaged |= records.scan.damaged > 0;
                 if self.is_damaged && self.resumed_bytes.is_some() {
-                    return self.begin_again();
+                    return self.start_over();
                 }
                 if let Some(segment) = segment.filter(|_| self.is_damaged) {
                     // If no record is damaged, the header is.
@@ -231,7 +231,7 @@ impl Opening {
         Step::More
     }
 
-    fn take_in_record(
+    fn replay_record(
         &mut self,
         record: &Record<'_>,
         offset: usize,

@@ -10,7 +10,7 @@
 use super::{Opening, Phase, Step};
 use crate::files::checkpointing::Memo;
 use crate::files::states::StateLocations;
-use crate::format::body::{BodyReader, CHECKPOINT_BYTES_MAX, Lack, next_field};
+use crate::format::body::{BodyReadError, BodyReader, CHECKPOINT_BYTES_MAX, next_field};
 use crate::format::checkpoint::Checkpoint;
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::format::head::HEAD_BYTES;
@@ -95,8 +95,8 @@ impl Opening {
                 self.has_unused_checkpoint = head.is_large;
                 return self.read_next();
             }
-            Err(Lack::Invalid) => return self.read_next(),
-            Err(Lack::Unread { offset, bytes }) => {
+            Err(BodyReadError::Invalid) => return self.read_next(),
+            Err(BodyReadError::Unread { offset, bytes }) => {
                 self.order(FileNumber::CHECKPOINT, Work::Read { offset, bytes }, false);
                 self.phase = Phase::Checkpoint(body);
             }
@@ -113,7 +113,7 @@ impl Opening {
                 .restore_postings(&read.unwrap_or_default())
                 .is_none()
             {
-                return self.begin_again();
+                return self.start_over();
             }
         } else if let Some(read) = read {
             own.body.feed(read);
@@ -122,8 +122,8 @@ impl Opening {
         while used_bytes < SLICE_BYTES {
             let part = match own.body.next_part() {
                 Ok(part) => part,
-                Err(Lack::Invalid) => return self.begin_again(),
-                Err(Lack::Unread { offset, bytes }) => {
+                Err(BodyReadError::Invalid) => return self.start_over(),
+                Err(BodyReadError::Unread { offset, bytes }) => {
                     self.order(FileNumber::CHECKPOINT, Work::Read { offset, bytes }, false);
                     break;
                 }
@@ -144,7 +144,7 @@ impl Opening {
                         self.paused = Some(own);
                         return self.read_first_file();
                     }
-                    None => return self.begin_again(),
+                    None => return self.start_over(),
                 }
             }
             if own.parts.len() > PARTS_BEFORE_MEMO && own.parts.back().is_some_and(Bytes::is_empty)
@@ -152,7 +152,7 @@ impl Opening {
                 own.parts.pop_back();
                 return match self.resume_rest(*own, &part) {
                     Some(()) => self.read_next(),
-                    None => self.begin_again(),
+                    None => self.start_over(),
                 };
             }
             own.parts.push_back(part);
@@ -234,7 +234,7 @@ impl Opening {
         let Some(index) = segment.index_file.as_ref().filter(|_| segment.is_cold()) else {
             return Some(Source::Checkpoint);
         };
-        let place = index.place_of_all_postings();
+        let place = index.range_of_all_postings();
         let offset = place.start;
         let bytes = place.end - place.start;
         self.order(number, Work::ReadIndex { offset, bytes }, false);
@@ -277,7 +277,7 @@ impl Opening {
     }
 
     /// Abandons the checkpoint, and starts over by reading all segments.
-    pub(super) fn begin_again(&mut self) -> Step {
+    pub(super) fn start_over(&mut self) -> Step {
         let directory = Arc::clone(&self.directory);
         let files = self.listed.clone();
         // All earlier operations have completed, and removed only unused files.

@@ -4,7 +4,7 @@
 use super::mapped::{Destination, destinations};
 use crate::context::MonitorContext;
 use crate::go_json::Time;
-use crate::surveyor::InAccount;
+use crate::surveyor::AccountTotals;
 use crate::totals::SublistStats;
 use serde::Serialize;
 use std::borrow::Cow;
@@ -83,7 +83,7 @@ impl<'a> AccountDetail<'a> {
         context: &'a MonitorContext,
         id: AccountId,
         account: &'a Account,
-        figures: &InAccount,
+        figures: &AccountTotals,
     ) -> AccountDetail<'a> {
         let mappings = account
             .mappings

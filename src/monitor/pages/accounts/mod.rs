@@ -10,7 +10,7 @@ use crate::context::MonitorContext;
 use crate::go_json::{Time, pretty};
 use crate::query::Query;
 use crate::reply::{JSON, Refusal, Reply};
-use crate::surveyor::{InAccount, PerAccount};
+use crate::surveyor::{AccountTotals, PerAccount};
 use detail::AccountDetail;
 use serde::Serialize;
 use trunkline_base::ids::AccountId;
@@ -171,7 +171,7 @@ impl<'a> AccountStat<'a> {
     pub fn new(
         acc: &'a str,
         name: &'a str,
-        figures: &InAccount,
+        figures: &AccountTotals,
         leafnodes: u64,
     ) -> AccountStat<'a> {
         AccountStat {

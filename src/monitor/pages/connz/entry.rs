@@ -15,7 +15,7 @@ use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, Subs
 
 /// Which optional details to include.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shown {
+pub(super) struct IncludedDetails {
     pub(super) auth: bool,
     pub(super) subscriptions: Subscriptions,
 }
@@ -85,7 +85,7 @@ pub(super) struct ConnectionEntry<'a> {
 impl<'a> ConnectionEntry<'a> {
     pub(super) fn open(
         context: &'a MonitorContext,
-        shown: Shown,
+        shown: IncludedDetails,
         record: &ConnectionRecord,
         subscriptions: &[SubscriptionRecord],
         now: Now,
@@ -104,7 +104,7 @@ impl<'a> ConnectionEntry<'a> {
 
     pub(super) fn closed(
         context: &'a MonitorContext,
-        shown: Shown,
+        shown: IncludedDetails,
         closed: &ClosedConnection,
     ) -> ConnectionEntry<'a> {
         let mut entry = ConnectionEntry::new(context, shown, &closed.record, closed.stopped_at);
@@ -137,7 +137,7 @@ impl<'a> ConnectionEntry<'a> {
 
     fn new(
         context: &'a MonitorContext,
-        shown: Shown,
+        shown: IncludedDetails,
         record: &ConnectionRecord,
         now: Now,
     ) -> ConnectionEntry<'a> {

@@ -12,7 +12,7 @@ use crate::go_json::{Time, pretty};
 use crate::query::{Page, Query, Subscriptions};
 use crate::reply::{JSON, Refusal, Reply};
 use crate::surveyor::Scan;
-use entry::{ConnectionEntry, Shown};
+use entry::{ConnectionEntry, IncludedDetails};
 use serde::Serialize;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -20,21 +20,21 @@ use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};
 use trunkline_base::subject::intersection;
 use trunkline_routing::links::Family;
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
-use trunkline_shards::shard::survey::{EdgeDetail, Inboxes, WantedEdges};
-use trunkline_shards::shard::survey::{Rank, Ranked, WantedConnections, WantedSubscriptions};
+use trunkline_shards::shard::survey::{ConnectionFilter, Rank, Ranked, SubscriptionFilter};
+use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, Inboxes};
 
 /// Maximum number of subscriptions on one page. With details, that is about 100 MB of JSON.
 const SUBSCRIPTIONS_MAX: usize = 1_000_000;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let wanted = Wanted::read(query)?;
+    let wanted = ConnzQuery::read(query)?;
     let list = wanted.list(context).await?;
     Ok(Reply::page(JSON, pretty(&list)))
 }
 
 /// `/connz` for the dashboard, with an additional `search` parameter.
 pub async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let mut wanted = Wanted::read(query)?;
+    let mut wanted = ConnzQuery::read(query)?;
     wanted.mentioning = Some(query.text("search").trim().to_ascii_lowercase().into());
     let list = wanted.list(context).await?;
     Ok(Reply::page(JSON, pretty(&list)))
@@ -50,7 +50,7 @@ pub async fn first(
     count: usize,
     inboxes: Option<Inboxes>,
 ) -> Result<(usize, Vec<((u64, u64), serde_json::Value)>), Refusal> {
-    let mut wanted = Wanted::read(query)?;
+    let mut wanted = ConnzQuery::read(query)?;
     wanted.sort = Sort::read(sort, wanted.state)?;
     wanted.shown.auth = true;
     wanted.mentioning = Some(query.text("search").trim().to_ascii_lowercase().into());
@@ -65,10 +65,10 @@ pub async fn first(
     let scan = context.surveyor.scan().await?;
     let mut found = wanted.sorted(wanted.candidates(context, &scan, account).await?.0);
     if inboxes.is_some() {
-        let subscriptions = WantedSubscriptions {
+        let subscriptions = SubscriptionFilter {
             account,
             inboxes,
-            ..WantedSubscriptions::default()
+            ..SubscriptionFilter::default()
         };
         let numbers = subscribers(context, &scan, subscriptions).await?;
         found.retain(|one| numbers.contains(&one.number));
@@ -103,9 +103,9 @@ struct Connz<'a> {
 
 /// The parsed query parameters of `/connz`.
 #[derive(Debug)]
-struct Wanted {
+struct ConnzQuery {
     sort: Sort,
-    shown: Shown,
+    shown: IncludedDetails,
     page: Page,
     number: Option<ClientNumber>,
     state: StateFilter,
@@ -162,8 +162,8 @@ pub(crate) fn subject_filter(query: &Query) -> Option<&str> {
     Some(query.text("filter_subject")).filter(|filter| !matches!(*filter, "" | ">"))
 }
 
-impl Wanted {
-    fn read(query: &Query) -> Result<Wanted, Refusal> {
+impl ConnzQuery {
+    fn read(query: &Query) -> Result<ConnzQuery, Refusal> {
         let some = |name: &str| Some(query.text(name)).filter(|text| !text.is_empty());
         let auth = query.boolean("auth")?;
         let subscriptions = query.subscriptions()?;
@@ -178,9 +178,9 @@ impl Wanted {
         // is rejected.
         let meeting = subject_filter(query).filter(|_| some("acc").is_some());
         let meeting = meeting.map(|filter| filter.as_bytes().into());
-        Ok(Wanted {
+        Ok(ConnzQuery {
             sort,
-            shown: Shown {
+            shown: IncludedDetails {
                 auth,
                 subscriptions,
             },
@@ -239,7 +239,7 @@ impl Wanted {
         let now = context.server_state.clock.now();
         if self.state != StateFilter::Closed {
             let open = scan
-                .connections(WantedConnections {
+                .connections(ConnectionFilter {
                     number: self.number,
                     account,
                     user: self.user.clone(),
@@ -385,10 +385,10 @@ async fn with_overlapping_subscriptions(
     account: Option<AccountId>,
     filter: &[u8],
 ) -> Result<HashSet<ClientNumber>, Refusal> {
-    let wanted = WantedSubscriptions {
+    let wanted = SubscriptionFilter {
         account,
         meeting: Some(filter.into()),
-        ..WantedSubscriptions::default()
+        ..SubscriptionFilter::default()
     };
     let mut numbers = subscribers(context, scan, wanted).await?;
     if context.server_state.options.leafnodes.is_some() {
@@ -403,7 +403,7 @@ async fn with_overlapping_subscriptions(
 async fn subscribers(
     context: &MonitorContext,
     scan: &Scan<'_>,
-    wanted: WantedSubscriptions,
+    wanted: SubscriptionFilter,
 ) -> Result<HashSet<ClientNumber>, Refusal> {
     let wanted = Arc::new(wanted);
     let mut numbers = HashSet::new();
@@ -421,7 +421,7 @@ async fn subscriptions_of_leafs(
     account: Option<AccountId>,
     numbers: Option<HashSet<ClientNumber>>,
 ) -> Result<Vec<SubscriptionRecord>, Refusal> {
-    let wanted = WantedEdges {
+    let wanted = EdgeFilter {
         family: Family::Leafs,
         account,
         numbers,
@@ -497,9 +497,9 @@ impl OpenDetails {
             }
         }
         for (shard, slots) in std::mem::take(&mut self.shards) {
-            let wanted = Arc::new(WantedSubscriptions {
+            let wanted = Arc::new(SubscriptionFilter {
                 slots: Some(slots),
-                ..WantedSubscriptions::default()
+                ..SubscriptionFilter::default()
             });
             let (found, _) = scan
                 .subscriptions(shard, &wanted, 0, SUBSCRIPTIONS_MAX)

@@ -1,12 +1,12 @@
 //! The metrics of the cluster and of each route. See `docs/reference/metrics.md`.
 
-use super::family::{Families, Value, figure};
+use super::family::{Families, Value, as_float};
 use crate::server_state::ServerState;
 use trunkline_routing::links::RouteSlot;
 use trunkline_shards::session::route::RouteRecord;
 
 pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRecord]) {
-    let gauge = |value: usize| Value::Gauge(figure(value as u64));
+    let gauge = |value: usize| Value::Gauge(as_float(value as u64));
     let mesh = &state.mesh;
     for (name, help, value) in [
         ("remotes", "Connected remote servers", mesh.server_ids.len()),

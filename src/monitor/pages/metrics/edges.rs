@@ -1,7 +1,7 @@
 //! The metrics of leaf nodes and gateways. The per-link metrics use the names and labels of
 //! prometheus-nats-exporter (`leafz.go`, `gatewayz.go`).
 
-use super::family::{Families, Labels, Value, figure};
+use super::family::{Families, Labels, Value, as_float};
 use crate::context::MonitorContext;
 use crate::dials;
 use crate::pages::gatewayz::{cluster_of, is_outbound};
@@ -29,7 +29,7 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
 }
 
 fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
-    let total = Value::Gauge(figure(links.len() as u64));
+    let total = Value::Gauge(as_float(links.len() as u64));
     let labels = vec![("server_id", server_id.to_owned())];
     families.add(
         "gnatsd_leafz_conn_nodes_total",
@@ -55,7 +55,7 @@ fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
             ("port", address.port().to_string()),
             ("name", name.to_owned()),
         ];
-        let sum = |of: fn(&RouteRecord) -> u64| figure(links.iter().copied().map(of).sum());
+        let sum = |of: fn(&RouteRecord) -> u64| as_float(links.iter().copied().map(of).sum());
         let round_trip = links.iter().map(|link| link.facts.round_trip).max();
         for (key, value) in [
             ("info", 1.0),
@@ -92,7 +92,7 @@ fn add_gateway(families: &mut Families, context: &MonitorContext, link: &RouteRe
         let since_epoch = context
             .time_of_day(at)
             .duration_since(SystemTime::UNIX_EPOCH);
-        figure(since_epoch.unwrap_or_default().as_secs())
+        as_float(since_epoch.unwrap_or_default().as_secs())
     };
     let direction = if is_outbound(link) {
         "outbound"
@@ -108,19 +108,19 @@ fn add_gateway(families: &mut Families, context: &MonitorContext, link: &RouteRe
         ("conn_last_activity_seconds", seconds(link.active_at)),
         (
             "conn_uptime_seconds",
-            figure(now.since(link.started_at).as_secs()),
+            as_float(now.since(link.started_at).as_secs()),
         ),
         (
             "conn_idle_seconds",
-            figure(now.since(link.active_at).as_secs()),
+            as_float(now.since(link.active_at).as_secs()),
         ),
         ("conn_rtt", facts.round_trip.as_secs_f64()),
-        ("conn_pending_bytes", figure(link.pending as u64)),
-        ("conn_in_msgs", figure(link.received.messages)),
-        ("conn_out_msgs", figure(link.sent.messages)),
-        ("conn_in_bytes", figure(link.received.bytes)),
-        ("conn_out_bytes", figure(link.sent.bytes)),
-        ("conn_subscriptions", figure(link.subscriptions as u64)),
+        ("conn_pending_bytes", as_float(link.pending as u64)),
+        ("conn_in_msgs", as_float(link.received.messages)),
+        ("conn_out_msgs", as_float(link.sent.messages)),
+        ("conn_in_bytes", as_float(link.received.bytes)),
+        ("conn_out_bytes", as_float(link.sent.bytes)),
+        ("conn_subscriptions", as_float(link.subscriptions as u64)),
     ] {
         let name = format!("gnatsd_gatewayz_{direction}_gateway_{key}");
         families.add(&name, key, labels.clone(), Value::Gauge(value));

@@ -1,7 +1,7 @@
 //! The metrics of prometheus-nats-exporter (`collector/*.go`), with the same names, labels and
 //! meanings. As in the exporter, all are gauges.
 
-use super::family::{Families, Labels, Value, figure};
+use super::family::{Families, Labels, Value, as_float};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -90,7 +90,7 @@ impl<'a> Exporter<'a> {
             ("out_msgs", sums.sent.messages),
         ] {
             let name = format!("{SYSTEM}_connz_{key}");
-            self.gauge(&name, key, self.labels(), figure(value));
+            self.gauge(&name, key, self.labels(), as_float(value));
         }
     }
 

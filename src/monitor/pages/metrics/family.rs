@@ -16,7 +16,7 @@ pub(super) type Labels = Vec<(&'static str, String)>;
 pub(super) struct SharedLabels(Arc<(Option<SharedLabels>, Labels)>);
 
 /// Number of samples encoded per chunk, which yields up to half a megabyte.
-const PIECE_SAMPLES: usize = 1000;
+const SAMPLES_PER_CHUNK: usize = 1000;
 
 /// The approximate memory of a sample, including its share of the labels.
 const SAMPLE_BYTES: usize = 128;
@@ -41,7 +41,7 @@ pub(super) enum Value {
         sum: f64,
         /// The upper bound and the non-cumulative count of each bucket. The last bucket is
         /// unbounded.
-        classes: Vec<(f64, u64)>,
+        buckets: Vec<(f64, u64)>,
     },
 }
 
@@ -79,11 +79,11 @@ impl Families {
     pub(super) fn into_text(self) -> impl Iterator<Item = String> {
         let pieces = self.0.into_iter().flat_map(|mut family| {
             let mut samples = std::mem::take(&mut family.samples).into_iter();
-            (0..samples.len().div_ceil(PIECE_SAMPLES)).map(move |number| {
+            (0..samples.len().div_ceil(SAMPLES_PER_CHUNK)).map(move |number| {
                 let piece = Family {
                     name: family.name.clone(),
                     help: family.help.clone(),
-                    samples: samples.by_ref().take(PIECE_SAMPLES).collect(),
+                    samples: samples.by_ref().take(SAMPLES_PER_CHUNK).collect(),
                 };
                 piece.into_text(number == 0)
             })
@@ -122,9 +122,9 @@ impl Collector for Family {
                     sample.encode_counter::<NoLabelSet, _, f64>(seconds, None)?;
                 }
                 Value::Gauge(value) => sample.encode_gauge(value)?,
-                Value::Histogram { sum, classes } => {
-                    let count = classes.iter().map(|(_, count)| count).sum();
-                    sample.encode_histogram::<NoLabelSet>(*sum, count, classes, None)?;
+                Value::Histogram { sum, buckets } => {
+                    let count = buckets.iter().map(|(_, count)| count).sum();
+                    sample.encode_histogram::<NoLabelSet>(*sum, count, buckets, None)?;
                 }
             }
         }
@@ -163,13 +163,13 @@ impl Value {
 }
 
 /// Pairs bucket counts with the upper bounds in `steps`. The last bucket is unbounded.
-pub(super) fn classes(steps: impl Iterator<Item = f64>, counts: &[u64]) -> Vec<(f64, u64)> {
+pub(super) fn buckets(steps: impl Iterator<Item = f64>, counts: &[u64]) -> Vec<(f64, u64)> {
     let ends = steps.chain(std::iter::once(f64::INFINITY));
     ends.zip(counts.iter().copied()).collect()
 }
 
 /// Converts a count to a float, the only number type that Prometheus stores.
 #[allow(clippy::cast_precision_loss, reason = "Prometheus keeps nothing else")]
-pub(super) fn figure(value: u64) -> f64 {
+pub(super) fn as_float(value: u64) -> f64 {
     value as f64
 }

@@ -1,7 +1,7 @@
 //! The metrics of streams and consumers, with the names and labels of prometheus-nats-exporter
 //! (`collector/jsz.go`).
 
-use super::family::{Families, SharedLabels, Value, figure};
+use super::family::{Families, SharedLabels, Value, as_float};
 use super::ledger;
 use crate::pages::jsz::Jsz;
 use serde::Serialize;
@@ -173,7 +173,7 @@ pub(super) fn add_omitted(families: &mut Families, info: &ServerInfo, kind: &str
         ("kind", kind.to_owned()),
     ];
     let help = "Streams, consumers and alerts omitted from the metrics";
-    let value = Value::Gauge(figure(count as u64));
+    let value = Value::Gauge(as_float(count as u64));
     families.add("trunkline_metrics_omitted", help, labels, value);
 }
 

@@ -25,13 +25,13 @@ mod streaming;
 mod troubles;
 
 use super::accounts::Accstatz;
-use super::jsz::{InVarz, Jsz, Wanted};
+use super::jsz::{JetstreamVarz, Jsz, Wanted};
 use super::routez::Routez;
 use super::subsz::Subsz;
 use super::varz::Varz;
 use crate::context::MonitorContext;
 use crate::exposition::OPEN_METRICS;
-use crate::reply::{Pieces, Refusal, Reply};
+use crate::reply::{ChunkedBody, Refusal, Reply};
 use crate::slow_consumers::newest_slow_consumers;
 use crate::totals::Totals;
 use exporter::Exporter;
@@ -41,7 +41,7 @@ use family::Families;
 const SLOW_CONSUMERS_MAX: usize = 16;
 
 /// Above this size of samples, the page is encoded incrementally while it is sent.
-const WHOLE_BYTES_MAX: usize = 1 << 20;
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     let shards = context.surveyor.counts().await?;
@@ -51,7 +51,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     let totals = Totals::of(&shards);
     let mut families = Families::default();
     let mut exporter = Exporter::new(&mut families, &context.server_state.info.server_id);
-    let in_varz = InVarz::new(context).await?;
+    let in_varz = JetstreamVarz::new(context).await?;
     exporter.add_page("varz", &Varz::new(context, &shards, in_varz));
     exporter.add_page("subsz", &Subsz::new(context, totals.index.into()));
     let links = context.links().await?;
@@ -114,10 +114,13 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
         own::add_slow_consumer(&mut families, context.account_name(one.account), one);
     }
     let held_bytes = families.bytes();
-    if held_bytes <= WHOLE_BYTES_MAX {
+    if held_bytes <= BUFFERED_BYTES_MAX {
         let text: String = families.into_text().collect();
         return Ok(Reply::page(OPEN_METRICS, text));
     }
     let rest = Box::new(families.into_text().map(String::into_bytes));
-    Ok(Reply::in_pieces(OPEN_METRICS, Pieces { held_bytes, rest }))
+    Ok(Reply::chunked(
+        OPEN_METRICS,
+        ChunkedBody { held_bytes, rest },
+    ))
 }

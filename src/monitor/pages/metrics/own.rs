@@ -1,6 +1,6 @@
 //! Trunkline's own per-shard metrics. See `docs/reference/metrics.md`.
 
-use super::family::{Families, Labels, Value, classes, figure};
+use super::family::{Families, Labels, Value, as_float, buckets};
 use crate::surveyor::ShardCounts;
 use trunkline_base::histogram::Histogram;
 use trunkline_configuration::config::memory::MemoryBudget;
@@ -19,14 +19,14 @@ pub(super) fn add(families: &mut Families, server_id: &str, shards: &[ShardCount
         add_pulse(families, shard);
         add_lanes(families, shard);
     }
-    let steps = PENDING_STEPS.iter().map(|step| figure(*step as u64));
+    let steps = PENDING_STEPS.iter().map(|step| as_float(*step as u64));
     families.add(
         "trunkline_pending_bytes",
         "Pending outbound bytes per connection",
         vec![("server_id", server_id.to_owned())],
         Value::Histogram {
-            sum: figure(sums.pending_bytes),
-            classes: classes(steps, &sums.pending),
+            sum: as_float(sums.pending_bytes),
+            buckets: buckets(steps, &sums.pending),
         },
     );
 }
@@ -49,7 +49,7 @@ pub(super) fn add_memory_limit(families: &mut Families, budget: MemoryBudget) {
         "trunkline_memory_limit_bytes",
         "Effective memory limit of the server",
         vec![("source", budget.source.name().to_owned())],
-        Value::Gauge(figure(budget.bytes)),
+        Value::Gauge(as_float(budget.bytes)),
     );
 }
 
@@ -94,7 +94,7 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
         labels(),
         Value::Histogram {
             sum: figures.commit_batches.sum().as_secs_f64(),
-            classes: classes(steps, figures.commit_batches.counts()),
+            buckets: buckets(steps, figures.commit_batches.counts()),
         },
     );
     families.add(
@@ -102,9 +102,9 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
         "Size of each batch written and fsynced",
         labels(),
         Value::Histogram {
-            sum: figure(figures.commit_batch_bytes),
-            classes: classes(
-                COMMIT_BATCH_STEPS.into_iter().map(figure),
+            sum: as_float(figures.commit_batch_bytes),
+            buckets: buckets(
+                COMMIT_BATCH_STEPS.into_iter().map(as_float),
                 &figures.commit_batch_sizes,
             ),
         },
@@ -113,13 +113,13 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
         "trunkline_store_waiting_bytes",
         "Bytes waiting to be written and fsynced",
         labels(),
-        Value::Gauge(figure(figures.waiting_bytes)),
+        Value::Gauge(as_float(figures.waiting_bytes)),
     );
     families.add(
         "trunkline_store_wal_bytes",
         "Current size of the write-ahead log files in bytes",
         labels(),
-        Value::Gauge(figure(figures.wal_file_bytes)),
+        Value::Gauge(as_float(figures.wal_file_bytes)),
     );
     for (name, help, count) in [
         (
@@ -166,12 +166,12 @@ pub(super) fn add_memory(
         (
             "cache_bytes",
             "Memory used by the message cache of file streams",
-            Value::Gauge(figure(totals.cache_bytes)),
+            Value::Gauge(as_float(totals.cache_bytes)),
         ),
         (
             "cache_max_bytes",
             "Memory limit of the cache",
-            Value::Gauge(figure(options.map_or(0, Jetstream::cache))),
+            Value::Gauge(as_float(options.map_or(0, Jetstream::cache))),
         ),
         (
             "cache_hits",
@@ -181,22 +181,22 @@ pub(super) fn add_memory(
         (
             "index_bytes",
             "Memory currently used by stream indexes",
-            Value::Gauge(figure(totals.index_bytes)),
+            Value::Gauge(as_float(totals.index_bytes)),
         ),
         (
             "index_max_bytes",
             "Index memory limit, at which messages are rejected",
-            Value::Gauge(figure(options.map_or(0, Jetstream::index))),
+            Value::Gauge(as_float(options.map_or(0, Jetstream::index))),
         ),
         (
             "asset_bytes",
             "Memory used by streams and consumers themselves",
-            Value::Gauge(figure(totals.asset_bytes)),
+            Value::Gauge(as_float(totals.asset_bytes)),
         ),
         (
             "asset_max_bytes",
             "Asset memory limit, at which new streams and consumers are rejected",
-            Value::Gauge(figure(options.map_or(0, Jetstream::asset_memory))),
+            Value::Gauge(as_float(options.map_or(0, Jetstream::asset_memory))),
         ),
     ] {
         let name = format!("trunkline_store_{name}");
@@ -217,7 +217,7 @@ pub(super) fn add_streams(families: &mut Families, by_shard: &[StreamTotals]) {
             &full("streams"),
             "Streams on the shard",
             of_shard(),
-            Value::Gauge(figure(totals.streams)),
+            Value::Gauge(as_float(totals.streams)),
         );
         families.add(
             &full("streams_moved_in"),
@@ -235,7 +235,7 @@ pub(super) fn add_troubles(families: &mut Families, server_id: &str, totals: &St
         "trunkline_store_offline_streams",
         "Streams whose files cannot be opened",
         vec![server()],
-        Value::Gauge(figure(totals.offline)),
+        Value::Gauge(as_float(totals.offline)),
     );
     families.add(
         "trunkline_store_unconfirmed_gets",
@@ -271,7 +271,7 @@ pub(super) fn add_slow_consumer(families: &mut Families, account: &str, slow: &S
             ("sid", report.sid),
             ("reason", reason.to_owned()),
         ],
-        Value::Gauge(figure(slow.pending_bytes as u64)),
+        Value::Gauge(as_float(slow.pending_bytes as u64)),
     );
 }
 
@@ -311,7 +311,7 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
             snapshot.cached_subjects as u64,
         ),
     ] {
-        families.add(&full(name), help, of(shard), Value::Gauge(figure(value)));
+        families.add(&full(name), help, of(shard), Value::Gauge(as_float(value)));
     }
     for (name, help, value) in [
         (
@@ -489,13 +489,13 @@ fn add_lanes(families: &mut Families, shard: &ShardCounts) {
             "trunkline_lane_parcels",
             "Parcels on a lane that are not yet received",
             vec![("from", there.clone()), ("to", here.clone())],
-            Value::Gauge(figure(lane.arrived as u64)),
+            Value::Gauge(as_float(lane.arrived as u64)),
         );
         families.add(
             "trunkline_lane_parcels_waiting",
             "Parcels waiting for space on a lane",
             vec![("from", here), ("to", there)],
-            Value::Gauge(figure(lane.waiting as u64)),
+            Value::Gauge(as_float(lane.waiting as u64)),
         );
     }
 }
@@ -504,7 +504,7 @@ fn times(histogram: &Histogram) -> Value {
     let steps = Histogram::steps().map(|step| step.as_secs_f64());
     Value::Histogram {
         sum: histogram.sum().as_secs_f64(),
-        classes: classes(steps, histogram.counts()),
+        buckets: buckets(steps, histogram.counts()),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The per-shard metrics of replica links. See `docs/reference/metrics.md`.
 
-use super::family::{Families, Labels, Value, figure};
+use super::family::{Families, Labels, Value, as_float};
 use trunkline_shards::session::replica_link::ReplicaLinkCounts;
 
 pub(super) fn add(families: &mut Families, labels: &Labels, counts: &ReplicaLinkCounts) {
@@ -49,7 +49,7 @@ pub(super) fn add(families: &mut Families, labels: &Labels, counts: &ReplicaLink
             counts.frames_routed,
         ),
     ];
-    let gauges = gauges.map(|(name, help, value)| (name, help, Value::Gauge(figure(value))));
+    let gauges = gauges.map(|(name, help, value)| (name, help, Value::Gauge(as_float(value))));
     let counters = counters.map(|(name, help, value)| (name, help, Value::Count(value)));
     for (name, help, value) in gauges.into_iter().chain(counters) {
         families.add(

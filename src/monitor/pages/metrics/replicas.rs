@@ -1,7 +1,7 @@
 //! The metrics of clustered JetStream: the meta group, and the replicas on this server. See
 //! `docs/reference/metrics.md`.
 
-use super::family::{Families, Value, figure};
+use super::family::{Families, Value, as_float};
 use super::jetstream::STREAMS_MAX;
 use crate::context::MonitorContext;
 use crate::reply::Refusal;
@@ -63,11 +63,11 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         (
             "replicas_degraded",
             "Streams led by this server with a follower that is down or behind",
-            count(|one| one.is_leader && !one.cluster.replicas.iter().all(is_sound)),
+            count(|one| one.is_leader && !one.cluster.replicas.iter().all(is_healthy_peer)),
         ),
     ] {
         let labels = vec![("server_id", info.server_id.clone())];
-        let value = Value::Gauge(figure(value as u64));
+        let value = Value::Gauge(as_float(value as u64));
         families.add(&format!("trunkline_{name}"), help, labels, value);
     }
     let oldest = replicas.iter().filter_map(|(_, one)| one.scrubbed_at).min();
@@ -77,7 +77,7 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         "trunkline_scrub_oldest_pass_age_seconds",
         "Longest time that any replica on this server has gone without a complete scrub",
         vec![("server_id", info.server_id.clone())],
-        Value::Gauge(figure(age.unwrap_or_default().as_secs())),
+        Value::Gauge(as_float(age.unwrap_or_default().as_secs())),
     );
     let budget = &context.server_state.capacity.replication;
     for (name, help, bytes) in [
@@ -86,7 +86,7 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
     ] {
         let labels = vec![("server_id", info.server_id.clone())];
         let name = format!("trunkline_replica_memory_{name}");
-        families.add(&name, help, labels, Value::Gauge(figure(bytes)));
+        families.add(&name, help, labels, Value::Gauge(as_float(bytes)));
     }
     // Only the leader knows the followers' progress.
     let led = replicas.iter().filter(|(_, one)| one.is_leader);
@@ -106,17 +106,17 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
                 (
                     "is_current",
                     "1 if the follower is up and caught up",
-                    is_sound(peer).into(),
+                    is_healthy_peer(peer).into(),
                 ),
             ] {
                 let name = format!("trunkline_follower_{name}");
-                families.add(&name, help, labels.clone(), Value::Gauge(figure(value)));
+                families.add(&name, help, labels.clone(), Value::Gauge(as_float(value)));
             }
         }
     }
     Ok(())
 }
 
-fn is_sound(peer: &PeerInfo) -> bool {
+fn is_healthy_peer(peer: &PeerInfo) -> bool {
     peer.current && !peer.offline
 }

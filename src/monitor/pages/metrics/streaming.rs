@@ -1,7 +1,7 @@
 //! The metrics of NATS Streaming, with the names and labels of prometheus-nats-exporter
 //! (`collector/streaming.go`).
 
-use super::family::{Families, Labels, Value, figure};
+use super::family::{Families, Labels, Value, as_float};
 use crate::context::MonitorContext;
 use crate::pages::streaming::Serverz;
 use crate::pages::streaming::census::{Census, Channel};
@@ -101,6 +101,6 @@ fn add_channel(families: &mut Families, mut labels: Labels, channel: &Channel) {
 }
 
 fn gauge(families: &mut Families, name: &str, help: &str, labels: &Labels, value: u64) {
-    let value = Value::Gauge(figure(value));
+    let value = Value::Gauge(as_float(value));
     families.add(&format!("nss_{name}"), help, labels.clone(), value);
 }

@@ -6,7 +6,7 @@ use crate::context::MonitorContext;
 use crate::reply::Refusal;
 use crate::surveyor::ShardCounts;
 use crate::troubles::account_limits;
-use crate::troubles::census::{self, Urgency};
+use crate::troubles::census::{self, Freshness};
 use crate::troubles::rules::{self, Level};
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ pub(super) async fn add(
     shards: &[ShardCounts],
 ) -> Result<(), Refusal> {
     let server = || ("server_name", context.server_state.info.server_name.clone());
-    let census = census::take(context, Urgency::Usual).await?;
+    let census = census::take(context, Freshness::Usual).await?;
     let troubles = rules::find(context, &census).await?;
     let omitted = troubles.len().saturating_sub(STREAMS_MAX);
     add_omitted(families, &context.server_state.info, "trouble", omitted);

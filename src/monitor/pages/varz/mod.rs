@@ -4,7 +4,7 @@
 mod edges;
 mod mqtt;
 
-use super::jsz::InVarz;
+use super::jsz::JetstreamVarz;
 use crate::context::MonitorContext;
 use crate::go_json::{Float, Time, nanos, pretty, uptime};
 use crate::reply::{JSON, Refusal, Reply};
@@ -28,7 +28,7 @@ use trunkline_protocols::wire::tls::peer::hex;
 
 pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     let counts = context.surveyor.counts().await?;
-    let jetstream = InVarz::new(context).await?;
+    let jetstream = JetstreamVarz::new(context).await?;
     let varz = Varz::new(context, &counts, jetstream);
     Ok(Reply::page(JSON, pretty(&varz)))
 }
@@ -208,7 +208,7 @@ pub(super) struct Varz<'a> {
     leaf: Leaf<'a>,
     mqtt: Mqtt<'a>,
     websocket: Websocket<'a>,
-    jetstream: InVarz,
+    jetstream: JetstreamVarz,
     tls_timeout: Float,
     write_deadline: u64,
     start: Time,
@@ -259,7 +259,7 @@ impl<'a> Varz<'a> {
     pub(super) fn new(
         context: &'a MonitorContext,
         counts: &[ShardCounts],
-        jetstream: InVarz,
+        jetstream: JetstreamVarz,
     ) -> Varz<'a> {
         let server_state = &context.server_state;
         let totals = Totals::of(counts);
@@ -285,7 +285,7 @@ impl<'a> Varz<'a> {
             tls_verify: options.tls.as_ref().is_some_and(|tls| tls.verify),
             connect_urls: &info.topology.connect_urls.all,
             ws_connect_urls: &info.topology.websocket_urls.all,
-            max_connections: options.shown_max_connections(),
+            max_connections: options.reported_max_connections(),
             max_subscriptions: options.max_subscriptions,
             ping_interval: nanos(options.ping_interval),
             ping_max: options.ping_max,

@@ -136,7 +136,7 @@ impl Window {
     /// Accepts a message from the router. `is_own` is set if this connection published it.
     /// `lacks_copy` reports whether it crossed a stream import that drops its copy.
     #[inline]
-    pub fn take_live(
+    pub fn push_live(
         &mut self,
         (head, message): (&[u8], &Message<'_>),
         is_own: bool,
@@ -236,7 +236,7 @@ impl Window {
 
     /// Accepts a message from the session store. With `is_reminder`, it is resent even if it is
     /// already in flight.
-    pub fn take_kept(
+    pub fn push_stored(
         &mut self,
         mut delivery: Delivery<'_>,
         is_reminder: bool,

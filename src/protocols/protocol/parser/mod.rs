@@ -13,7 +13,7 @@
 //! - No input makes the parser panic.
 //! - The part of an incomplete operation that the session must buffer ([`essential`]) is bounded.
 
-use super::message::{LooseMessage, Message, UniformBatch, narrow};
+use super::message::{Message, NonCanonicalMessage, UniformBatch, narrow};
 use super::op::Op;
 use trunkline_base::bytes::same;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
@@ -399,7 +399,7 @@ impl Verb {
 
 /// Finds the first byte that matches no verb. Returns the state of nats-server's parser at that
 /// byte, and the byte's offset.
-pub fn strays_at(bytes: &[u8]) -> (u8, usize) {
+pub fn first_mismatch(bytes: &[u8]) -> (u8, usize) {
     let common = |name: &[u8]| {
         let pairs = name.iter().zip(bytes);
         pairs.take_while(|(a, b)| a.eq_ignore_ascii_case(b)).count()
@@ -549,7 +549,7 @@ fn publish_loose<'a>(
         return Ok(Step::More(end + size + 2));
     };
     let body = &bytes[end..op_len];
-    let message = LooseMessage {
+    let message = NonCanonicalMessage {
         subject,
         reply,
         header_len,

@@ -26,7 +26,7 @@ fn own(op: Op<'_>) -> Owned {
     let mut scratch = Vec::new();
     let message = match op {
         Op::Publish(message) => message,
-        Op::PublishLoose(loose) => loose.tighten(&mut scratch),
+        Op::PublishLoose(loose) => loose.canonicalize_tail(&mut scratch),
         other => return Owned::Other(format!("{other:?}")),
     };
     Owned::Publish {
@@ -38,7 +38,7 @@ fn own(op: Op<'_>) -> Owned {
 }
 
 /// Parses input that arrives in chunks, as a session does.
-fn parse_pieces<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Vec<Owned> {
+fn parse_chunks<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Vec<Owned> {
     let mut found = Vec::new();
     let mut carry: Vec<u8> = Vec::new();
     for piece in pieces {
@@ -218,8 +218,8 @@ proptest! {
     #[test]
     fn a_dialogue_is_parsed_as_by_the_naive_parser(bytes in dialogue(), piece in 1usize..40) {
         let expected = parse_naively(&bytes);
-        prop_assert_eq!(parse_pieces(std::iter::once(bytes.as_slice())), parse_naively(&bytes));
-        prop_assert_eq!(parse_pieces(bytes.chunks(piece)), expected);
+        prop_assert_eq!(parse_chunks(std::iter::once(bytes.as_slice())), parse_naively(&bytes));
+        prop_assert_eq!(parse_chunks(bytes.chunks(piece)), expected);
     }
 
     /// The result does not depend on how the input is split.
@@ -230,8 +230,8 @@ proptest! {
             1 => any::<u8>()], 0..200),
         piece in 1usize..30,
     ) {
-        let whole = parse_pieces(std::iter::once(bytes.as_slice()));
-        prop_assert_eq!(whole, parse_pieces(bytes.chunks(piece)));
+        let whole = parse_chunks(std::iter::once(bytes.as_slice()));
+        prop_assert_eq!(whole, parse_chunks(bytes.chunks(piece)));
     }
 }
 
@@ -289,7 +289,7 @@ fn arguments_are_counted_and_numbers_checked() {
 
 #[test]
 fn no_subject_of_a_publish_has_a_line_end() {
-    let parsed = |line: &str| parse_pieces(std::iter::once(line.as_bytes()));
+    let parsed = |line: &str| parse_chunks(std::iter::once(line.as_bytes()));
     assert_eq!(parsed("PUB \na\rb 0\r\n\r\n"), parsed("PUB a b 0\r\n\r\n"));
 }
 

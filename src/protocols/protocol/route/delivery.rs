@@ -60,7 +60,7 @@ pub fn join_reply(reply: &[u8], shown: &[u8]) -> Option<Vec<u8>> {
 
 /// Whether these are the headers of a direct get response. The stream appends its own headers last,
 /// and those of a republished message end differently.
-pub fn is_direct_answer(block: &[u8]) -> bool {
+pub fn is_direct_get_response(block: &[u8]) -> bool {
     let mut last: [&[u8]; 2] = [b""; 2];
     for (name, _) in headers::iter(block) {
         last = [last[1], name];

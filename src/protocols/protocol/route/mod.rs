@@ -25,7 +25,7 @@ pub mod marks;
 pub mod parser;
 pub mod writer;
 
-use super::message::{LooseMessage, UniformBatch};
+use super::message::{NonCanonicalMessage, UniformBatch};
 use super::parser::is_blank;
 
 /// Maximum length of a control line between servers, including its CRLF. The length of every
@@ -43,13 +43,13 @@ pub enum RouteOp<'a> {
         uniform: UniformBatch<'a>,
     },
     /// Any other message. Its tail must be rewritten.
-    LooseMessage {
+    NonCanonicalMessage {
         /// The cluster of the leaf node from which the remote server received the message, or
         /// empty.
         origin: &'a [u8],
         account: &'a [u8],
         groups: Groups<'a>,
-        message: LooseMessage<'a>,
+        message: NonCanonicalMessage<'a>,
     },
     Interest(Announced<'a>),
     Connect(&'a [u8]),

@@ -60,7 +60,7 @@ pub fn write_whole(
     into.push(b'@');
     into.extend_from_slice(shown);
     into.push(b' ');
-    tail.write_behind_reply(into);
+    tail.write_after_reply(into);
 }
 
 /// Like [`write_head`], for a leaf node's message on a route. Must be followed by
@@ -108,7 +108,7 @@ pub fn write_leaf_interest(
 ) {
     into.extend_from_slice(if weight > 0 { b"LS+ " } else { b"LS- " });
     write_word(origin, into);
-    write_wish(account, pattern, queue, weight, into);
+    write_interest_args(account, pattern, queue, weight, into);
 }
 
 /// Writes the rest of the control line, for a message that cannot keep its tail.
@@ -143,10 +143,16 @@ pub fn write_interest(
     into: &mut Vec<u8>,
 ) {
     into.extend_from_slice(if weight > 0 { b"RS+ " } else { b"RS- " });
-    write_wish(account, pattern, queue, weight, into);
+    write_interest_args(account, pattern, queue, weight, into);
 }
 
-fn write_wish(account: &[u8], pattern: &[u8], queue: &[u8], weight: u32, into: &mut Vec<u8>) {
+fn write_interest_args(
+    account: &[u8],
+    pattern: &[u8],
+    queue: &[u8],
+    weight: u32,
+    into: &mut Vec<u8>,
+) {
     write_word(account, into);
     into.extend_from_slice(pattern);
     if !queue.is_empty() {

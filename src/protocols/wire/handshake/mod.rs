@@ -28,7 +28,7 @@ use super::listener::{ListenerPolicy, TlsOffer};
 use super::proxy::{self, Header};
 use super::tls::handshake::{Progress, TlsHandshake};
 use super::tls::stream::Stream;
-use super::tls::{Failure, Secured};
+use super::tls::{Failure, TlsInfo};
 use super::websocket::framing::Framing;
 use super::websocket::upgrade::Introduction;
 use std::net::SocketAddr;
@@ -46,7 +46,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// The first bytes of plain HTTP requests that nats-server recognises (Go's `net/http`).
 pub const PLAIN_REQUESTS: [&[u8; 5]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b"OPTIO"];
 /// The response to a plain HTTP request on a TLS port.
-pub const PLAIN_REFUSAL: &[u8] =
+pub const PLAIN_HTTP_REJECTION: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
 /// The connection-specific settings of the first `INFO`.
@@ -97,7 +97,7 @@ pub enum Step {
 #[derive(Debug)]
 pub struct Established {
     /// `None` for a connection without TLS.
-    pub secure: Option<(Box<Stream>, Box<Secured>)>,
+    pub secure: Option<(Box<Stream>, Box<TlsInfo>)>,
     /// `None` for a connection without WebSocket.
     pub websocket: Option<(Box<Framing>, Box<Introduction>)>,
     /// The `INFO` to send now; `None` if it has been sent before.
@@ -106,9 +106,9 @@ pub struct Established {
 
 /// Information about the client that the handshake produced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClientFacts {
+pub struct HandshakeInfo {
     /// `None` for a connection without TLS.
-    pub secured: Option<Box<Secured>>,
+    pub secured: Option<Box<TlsInfo>>,
     /// `None` for a connection without WebSocket.
     pub introduction: Option<Box<Introduction>>,
 }
@@ -117,7 +117,7 @@ pub struct ClientFacts {
 /// state, and relays the bytes.
 #[derive(Debug)]
 pub struct Relayed {
-    pub facts: ClientFacts,
+    pub facts: HandshakeInfo,
     /// `None` for a connection without WebSocket.
     pub framing: Option<Box<Framing>>,
 }
@@ -297,7 +297,7 @@ impl Handshake {
     fn start(&mut self, now: Now) -> Next {
         if let Some(websocket) = &self.listener_policy.websocket {
             self.upgrade_by = now.after(websocket.timeout());
-            return self.look_for_header(now);
+            return self.expect_proxy_header(now);
         }
         let tls = self.listener_policy.tls.as_ref();
         match tls.map_or(HandshakeFirst::No, |tls| tls.handshake_first()) {
@@ -305,7 +305,7 @@ impl Handshake {
             HandshakeFirst::Always => {
                 self.is_tls_first = true;
                 self.wants_tls = true;
-                self.look_for_header(now)
+                self.expect_proxy_header(now)
             }
             HandshakeFirst::Within(delay) => {
                 self.is_tls_first = true;
@@ -318,7 +318,7 @@ impl Handshake {
 
     fn await_tls_first(&mut self, now: Now) -> Next {
         if !self.kept.is_empty() {
-            self.look_for_header(now)
+            self.expect_proxy_header(now)
         } else if now >= self.deadline {
             self.is_tls_first = false;
             self.greet(now)
@@ -335,7 +335,7 @@ impl Handshake {
                 self.phase = Phase::DetectTls;
             }
             _ => {
-                self.look_for_header(now);
+                self.expect_proxy_header(now);
             }
         }
         Next::Do(Step::Greet(self.greeting(false)))
@@ -355,7 +355,7 @@ impl Handshake {
         }
     }
 
-    fn look_for_header(&mut self, now: Now) -> Next {
+    fn expect_proxy_header(&mut self, now: Now) -> Next {
         if !self.listener_policy.proxy_protocol {
             return self.go_on(Phase::BeginTls);
         }
@@ -371,7 +371,7 @@ impl Handshake {
         }
         self.wants_tls = self.kept.first() == Some(&TLS_HANDSHAKE);
         match self.phase {
-            Phase::DetectTls => self.look_for_header(now),
+            Phase::DetectTls => self.expect_proxy_header(now),
             _ => self.go_on(Phase::BeginTls),
         }
     }
@@ -448,7 +448,7 @@ impl Handshake {
             Err(failure) => {
                 if is_plain {
                     outgoing.truncate(sent);
-                    outgoing.extend_from_slice(PLAIN_REFUSAL);
+                    outgoing.extend_from_slice(PLAIN_HTTP_REJECTION);
                 }
                 self.refuse(Refusal::Tls(failure))
             }
@@ -469,7 +469,7 @@ impl Handshake {
     }
 
     /// Opens the session, or first waits for the WebSocket upgrade request.
-    fn after_tls(&mut self, secure: Option<(Box<Stream>, Box<Secured>)>) -> Next {
+    fn after_tls(&mut self, secure: Option<(Box<Stream>, Box<TlsInfo>)>) -> Next {
         if self.listener_policy.websocket.is_some() {
             self.deadline = self.upgrade_by;
             return self.go_on(Phase::Upgrade(Box::new(Upgrade::new(secure))));

@@ -1,7 +1,7 @@
 //! The steps of a handshake, without sockets and clocks.
 
 use super::*;
-use crate::wire::tls::pair::{Peer, TestWorld, block, each_suite};
+use crate::wire::tls::pair::{Peer, TestTlsEnvironment, block, each_suite};
 use rustls::crypto::aws_lc_rs;
 use trunkline_configuration::config::Tls;
 
@@ -13,7 +13,7 @@ fn at(ms: u64) -> Now {
 }
 
 fn listener_policy(
-    world: &TestWorld,
+    world: &TestTlsEnvironment,
     tls: Option<Tls>,
     allow_non_tls: bool,
     proxy_protocol: bool,
@@ -88,7 +88,7 @@ fn shake_hands(handshake: &mut Handshake, peer: &mut Peer, now: Now) -> String {
     panic!("both sides wait for each other");
 }
 
-fn peer(world: &TestWorld) -> Peer {
+fn peer(world: &TestTlsEnvironment) -> Peer {
     Peer::new(
         world.client(aws_lc_rs::default_provider(), None),
         "localhost",
@@ -97,7 +97,7 @@ fn peer(world: &TestWorld) -> Peer {
 
 #[test]
 fn info_precedes_the_tls_handshake() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     for provider in each_suite() {
         let mut handshake = Handshake::new(listener_policy(&world, Some(block()), false, false));
         assert_eq!(steps(&mut handshake, at(0)), ["info ip", "handshake"]);
@@ -114,7 +114,7 @@ fn info_precedes_the_tls_handshake() {
 
 #[test]
 fn tls_may_come_before_info() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let tls = Tls {
         handshake_first: HandshakeFirst::Always,
         ..block()
@@ -129,7 +129,7 @@ fn tls_may_come_before_info() {
 
 #[test]
 fn a_client_that_does_not_begin_with_tls_gets_info_after_the_delay() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let tls = Tls {
         handshake_first: HandshakeFirst::Within(Duration::from_millis(50)),
         ..block()
@@ -156,7 +156,7 @@ fn a_client_that_does_not_begin_with_tls_gets_info_after_the_delay() {
 
 #[test]
 fn the_first_byte_tells_who_wants_tls() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let open = || Handshake::new(listener_policy(&world, Some(block()), true, false));
     let mut with = open();
     assert_eq!(steps(&mut with, at(0)), ["info ip"]);
@@ -179,7 +179,7 @@ fn the_first_byte_tells_who_wants_tls() {
 
 #[test]
 fn a_tls_handshake_has_a_deadline() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let mut handshake = Handshake::new(listener_policy(&world, Some(block()), false, false));
     steps(&mut handshake, at(0));
     let hello = peer(&world).sends();
@@ -191,7 +191,7 @@ fn a_tls_handshake_has_a_deadline() {
 
 #[test]
 fn the_proxy_header_comes_first_and_gives_the_address() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let mut handshake = Handshake::new(listener_policy(&world, None, false, true));
     assert_eq!(steps(&mut handshake, at(0)), ["info"]);
     handshake.receive(HEADER);
@@ -216,7 +216,7 @@ fn the_proxy_header_comes_first_and_gives_the_address() {
 
 #[test]
 fn a_proxy_header_has_a_deadline_and_must_be_valid() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let open = || {
         let mut handshake = Handshake::new(listener_policy(&world, None, false, true));
         steps(&mut handshake, at(0));
@@ -255,7 +255,7 @@ fn a_proxy_header_has_a_deadline_and_must_be_valid() {
 
 #[test]
 fn proxy_and_tls_go_together_in_every_mode() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let within = HandshakeFirst::Within(Duration::from_millis(50));
     for first in [HandshakeFirst::No, HandshakeFirst::Always, within] {
         for allow_non_tls in [false, true] {
@@ -290,7 +290,7 @@ fn proxy_and_tls_go_together_in_every_mode() {
 
 #[test]
 fn tls_handshakes_beyond_the_rate_limit_are_refused() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let tls = Tls {
         connection_rate_limit: Some(2),
         ..block()
@@ -306,7 +306,7 @@ fn tls_handshakes_beyond_the_rate_limit_are_refused() {
 
 #[test]
 fn an_interrupted_handshake_is_logged_as_in_go() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let mut handshake = Handshake::new(listener_policy(&world, Some(block()), false, false));
     steps(&mut handshake, at(0));
     assert_eq!(
@@ -330,7 +330,7 @@ fn an_interrupted_handshake_is_logged_as_in_go() {
 
 #[test]
 fn refused_clients_get_info_unless_tls_comes_first() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let of =
         |tls: Option<Tls>, proxy| listener_policy(&world, tls, false, proxy).refusal_greeting();
     let greeting = |tls, names_client| {

@@ -1,8 +1,8 @@
 //! The handshake phase that reads the WebSocket upgrade request, over TLS if there is any.
 
 use super::{Established, Greeting, Handshake, Next, Phase, Refusal, Step};
-use crate::wire::tls::Secured;
-use crate::wire::tls::stream::{Opened, Stream, WornOut};
+use crate::wire::tls::TlsInfo;
+use crate::wire::tls::stream::{KeysExhausted, Opened, Stream};
 use crate::wire::websocket::framing::Framing;
 use crate::wire::websocket::upgrade::{self, REQUEST_BYTES_MAX};
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use trunkline_base::clock::Now;
 /// A partially received upgrade request.
 #[derive(Debug)]
 pub(super) struct Upgrade {
-    secure: Option<(Box<Stream>, Box<Secured>)>,
+    secure: Option<(Box<Stream>, Box<TlsInfo>)>,
     request: Vec<u8>,
 }
 
 impl Upgrade {
-    pub(super) fn new(secure: Option<(Box<Stream>, Box<Secured>)>) -> Upgrade {
+    pub(super) fn new(secure: Option<(Box<Stream>, Box<TlsInfo>)>) -> Upgrade {
         Upgrade {
             secure,
             request: Vec::new(),
@@ -43,7 +43,7 @@ impl Upgrade {
         Ok(())
     }
 
-    fn respond(&mut self, response: &[u8], outgoing: &mut Vec<u8>) -> Result<(), WornOut> {
+    fn respond(&mut self, response: &[u8], outgoing: &mut Vec<u8>) -> Result<(), KeysExhausted> {
         match &mut self.secure {
             None => outgoing.extend_from_slice(response),
             Some((stream, _)) => {
@@ -68,7 +68,7 @@ impl Handshake {
             return self.refuse(Refusal::Upgrade(why));
         }
         let is_secure = upgrade.secure.is_some();
-        let answer = if upgrade::may_be_answered(&upgrade.request, before) {
+        let answer = if upgrade::may_be_complete(&upgrade.request, before) {
             upgrade::answer(&upgrade.request, is_secure, policy)
         } else {
             Ok(None)

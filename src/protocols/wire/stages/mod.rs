@@ -20,10 +20,10 @@
 //! - `outgoing` is sent before any batch that is sealed after it.
 //! - The value is not tied to a shard, and can move to another with its socket.
 
-use super::handshake::{ClientFacts, Established, Handshake, Step};
+use super::handshake::{Established, Handshake, HandshakeInfo, Step};
 use super::listener::ListenerPolicy;
 use super::s2::S2;
-use super::tls::stream::{Ending, Opened, Stream, WornOut};
+use super::tls::stream::{Ending, KeysExhausted, Opened, Stream};
 use super::websocket::codec::Codec;
 use super::websocket::framing::Framing;
 use std::sync::Arc;
@@ -130,14 +130,14 @@ impl Stages {
 
     /// Ends the handshake and installs the negotiated stages. Returns the client information, and
     /// the bytes received after the handshake, which have not passed through those stages yet.
-    pub fn establish(&mut self, established: Established) -> (ClientFacts, Vec<u8>) {
+    pub fn establish(&mut self, established: Established) -> (HandshakeInfo, Vec<u8>) {
         let (tls, secured) = established.secure.unzip();
         let (websocket, introduction) = established.websocket.unzip();
         self.tls = tls;
         self.websocket = websocket;
         let handshake = self.handshake.take();
         let rest = handshake.map_or_else(Vec::new, |mut handshake| handshake.take_rest());
-        let facts = ClientFacts {
+        let facts = HandshakeInfo {
             secured,
             introduction,
         };
@@ -225,7 +225,7 @@ impl Stages {
         len: usize,
         codec: &mut Codec,
         into: &mut Vec<u8>,
-    ) -> Result<(), WornOut> {
+    ) -> Result<(), KeysExhausted> {
         // Handshake output must follow the `INFO` that starts the handshake.
         if self.handshake.is_none() {
             into.append(&mut self.outgoing);
@@ -262,7 +262,7 @@ impl Stages {
         len: usize,
         codec: &mut Codec,
         into: &mut Vec<u8>,
-    ) -> Result<(), WornOut> {
+    ) -> Result<(), KeysExhausted> {
         let Some(s2) = &mut self.s2 else {
             return self.encrypt(slices, len, into);
         };
@@ -278,7 +278,7 @@ impl Stages {
         slices: impl Iterator<Item = &'a [u8]>,
         len: usize,
         into: &mut Vec<u8>,
-    ) -> Result<(), WornOut> {
+    ) -> Result<(), KeysExhausted> {
         let Some(tls) = &mut self.tls else {
             into.reserve(len);
             slices.for_each(|slice| into.extend_from_slice(slice));
@@ -330,16 +330,16 @@ impl Stages {
     }
 
     /// Whether the stages have pending output of their own.
-    pub fn owe_bytes(&self) -> bool {
+    pub fn has_pending_output(&self) -> bool {
         let websocket = self.websocket.as_ref();
-        !self.outgoing.is_empty() || websocket.is_some_and(|websocket| websocket.owes_pong())
+        !self.outgoing.is_empty() || websocket.is_some_and(|websocket| websocket.has_pending_pong())
     }
 
     /// Takes the stages' own pending output.
     pub fn take_outgoing(&mut self) -> Vec<u8> {
         if let Some(websocket) = &mut self.websocket {
             let mut pong = Vec::new();
-            websocket.answer_ping(&mut pong);
+            websocket.write_pending_pong(&mut pong);
             self.owe(&pong);
         }
         std::mem::take(&mut self.outgoing)

@@ -1,7 +1,7 @@
 //! Tests of a connection's stages, with rustls's client as the peer.
 
 use super::*;
-use crate::wire::tls::pair::{Peer, TestWorld, block};
+use crate::wire::tls::pair::{Peer, TestTlsEnvironment, block};
 use rustls::crypto::aws_lc_rs;
 
 /// A session that consumes at most `budget` bytes.
@@ -43,7 +43,7 @@ fn seal(stages: &mut Stages, batch: &[u8]) -> Vec<u8> {
 
 /// A connection after its TLS handshake, and its client.
 fn secure() -> (Stages, Peer) {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let client = world.client(aws_lc_rs::default_provider(), None);
     let mut peer = Peer::new(client, "localhost");
     let mut stages = Stages::new(Arc::new(ListenerPolicy {
@@ -73,15 +73,15 @@ fn secure() -> (Stages, Peer) {
 #[test]
 fn batches_leave_sealed_behind_what_the_stages_owe() {
     let (mut stages, mut peer) = secure();
-    assert!(stages.owe_bytes(), "a session ticket");
+    assert!(stages.has_pending_output(), "a session ticket");
     let sent = seal(&mut stages, b"MSG");
-    assert!(!stages.owe_bytes());
+    assert!(!stages.has_pending_output());
     peer.hears(&sent);
     stages.say_goodbye();
     peer.hears(&stages.take_outgoing());
     assert_eq!((&peer.error, &peer.heard[..]), (&None, &b"MSG"[..]));
     stages.say_goodbye();
-    assert!(!stages.owe_bytes(), "once is enough");
+    assert!(!stages.has_pending_output(), "once is enough");
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_connection_without_tls_has_no_stages_after_its_proxy_header() {
     };
     assert_eq!(
         stages.establish(established),
-        (ClientFacts::default(), b"PING\r\n".to_vec())
+        (HandshakeInfo::default(), b"PING\r\n".to_vec())
     );
     assert!(stages.is_empty());
 }

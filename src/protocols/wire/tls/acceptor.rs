@@ -196,14 +196,16 @@ impl Acceptor {
 
     /// Returns the configuration for one handshake, and the verifier that records why it rejects a
     /// certificate.
-    pub(super) fn begin(&self) -> Result<(Arc<ServerConfig>, Option<Arc<Witness>>), Error> {
+    pub(super) fn begin(
+        &self,
+    ) -> Result<(Arc<ServerConfig>, Option<Arc<RecordingVerifier>>), Error> {
         if let Some(config) = &self.shared {
             return Ok((Arc::clone(config), None));
         }
         let parts = &self.parts;
         let witness = parts.verifier.as_ref().map(|inner| {
             let resumption = Resumption::new(parts.memory.clone(), Arc::clone(&parts.clock));
-            Arc::new(Witness {
+            Arc::new(RecordingVerifier {
                 inner: Arc::clone(inner),
                 resumption: Arc::new(resumption),
                 revocations: self.revocations.clone(),
@@ -240,7 +242,7 @@ impl Acceptor {
 }
 
 impl Parts {
-    fn config(&self, witness: Option<Arc<Witness>>) -> Result<ServerConfig, Error> {
+    fn config(&self, witness: Option<Arc<RecordingVerifier>>) -> Result<ServerConfig, Error> {
         let Memory { tickets, sessions } = match &witness {
             None => self.memory.clone(),
             Some(witness) => Memory {
@@ -258,7 +260,7 @@ impl Parts {
 
     fn config_without_sessions(
         &self,
-        witness: Option<Arc<Witness>>,
+        witness: Option<Arc<RecordingVerifier>>,
     ) -> Result<ServerConfig, Error> {
         let builder =
             ServerConfig::builder_with_details(Arc::clone(&self.provider), Arc::clone(&self.clock));
@@ -359,7 +361,7 @@ pub(super) fn authorities(
 /// Wraps a client certificate verifier to also reject unreadable or revoked certificates. Records
 /// the reason for a rejection, for the log.
 #[derive(Debug)]
-pub(super) struct Witness {
+pub(super) struct RecordingVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     resumption: Arc<Resumption>,
     revocations: Option<Arc<Revocations>>,
@@ -368,12 +370,12 @@ pub(super) struct Witness {
 
 /// Explains why a handshake ended with `error`, preferring the witness's reason if it rejected the
 /// chain.
-pub(super) fn failure_of(error: &Error, witness: Option<&Witness>) -> Failure {
+pub(super) fn failure_of(error: &Error, witness: Option<&RecordingVerifier>) -> Failure {
     let refusal = witness.and_then(|witness| witness.refusal.get().cloned());
     refusal.unwrap_or_else(|| Failure::of(error, &[]))
 }
 
-impl ClientCertVerifier for Witness {
+impl ClientCertVerifier for RecordingVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.inner.root_hint_subjects()
     }

@@ -71,8 +71,8 @@ fn text(error: &Error) -> String {
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "tls: first record does not look like a TLS handshake".to_owned()
         }
-        Error::InvalidMessage(why) => format!("tls: invalid message: {}", in_words(why)),
-        Error::PeerMisbehaved(why) => format!("tls: peer misbehaved: {}", in_words(why)),
+        Error::InvalidMessage(why) => format!("tls: invalid message: {}", variant_to_words(why)),
+        Error::PeerMisbehaved(why) => format!("tls: peer misbehaved: {}", variant_to_words(why)),
         Error::InappropriateMessage { .. } | Error::InappropriateHandshakeMessage { .. } => {
             "local error: tls: unexpected message".to_owned()
         }
@@ -96,12 +96,12 @@ fn incompatible_text(why: &PeerIncompatible) -> String {
         PeerIncompatible::NoSignatureSchemesInCommon => {
             "peer doesn't support any of the certificate's signature algorithms".to_owned()
         }
-        other => in_words(other),
+        other => variant_to_words(other),
     }
 }
 
 /// Spells out a variant for which rustls has no text: `UnknownIssuer` becomes "unknown issuer".
-fn in_words(reason: &impl Debug) -> String {
+fn variant_to_words(reason: &impl Debug) -> String {
     let mut words = String::new();
     for letter in format!("{reason:?}")
         .chars()
@@ -160,13 +160,13 @@ fn certificate_text(error: &CertificateError) -> String {
                 format!("certificate is valid for {names}, not {host}")
             }
         }
-        CertificateError::Other(other) => match in_words(&other.0).as_str() {
+        CertificateError::Other(other) => match variant_to_words(&other.0).as_str() {
             "ca used as end entity" => {
                 "certificate is that of an authority, not of a server or a client".to_owned()
             }
             words => words.to_owned(),
         },
-        other => in_words(other),
+        other => variant_to_words(other),
     }
 }
 

@@ -5,13 +5,13 @@
 //! bytes belong to the [`Stream`]. A handshake takes 0.3 ms with a 2048-bit RSA key, and 0.1 ms
 //! with a P-256 key (docs/decisions/0007). The driver decides when to schedule it.
 
-use super::acceptor::{Witness, failure_of};
+use super::acceptor::{RecordingVerifier, failure_of};
 use super::fault::Failure;
 use super::peer::{PeerCertificate, hex};
 use super::record::{HEADER_BYTES, SEALED_BYTES_MAX, whole_len};
 use super::side::{Outcome, Side};
 use super::stream::Stream;
-use super::{Acceptor, Connector, Secured, algorithms};
+use super::{Acceptor, Connector, TlsInfo, algorithms};
 use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::ServerName;
 use rustls::server::UnbufferedServerConnection;
@@ -34,7 +34,7 @@ const SSL2: u8 = 0x80;
 pub struct TlsHandshake {
     block: Block,
     connection: Side,
-    witness: Option<Arc<Witness>>,
+    witness: Option<Arc<RecordingVerifier>>,
     has_begun: bool,
     /// Whether anything was sent, possibly already encrypted.
     has_answered: bool,
@@ -96,7 +96,11 @@ impl TlsHandshake {
         Ok(handshake)
     }
 
-    fn begun(block: Block, connection: Side, witness: Option<Arc<Witness>>) -> TlsHandshake {
+    fn begun(
+        block: Block,
+        connection: Side,
+        witness: Option<Arc<RecordingVerifier>>,
+    ) -> TlsHandshake {
         TlsHandshake {
             block,
             connection,
@@ -117,8 +121,8 @@ impl TlsHandshake {
         incoming: &mut Vec<u8>,
         outgoing: &mut Vec<u8>,
     ) -> Result<Progress, Failure> {
-        self.look_at_first(incoming, outgoing)?;
-        while self.show_more(incoming, outgoing)? {
+        self.check_first_record(incoming, outgoing)?;
+        while self.expose_next_record(incoming, outgoing)? {
             if self.step(incoming, outgoing)? {
                 return Ok(Progress::Finished);
             }
@@ -130,7 +134,11 @@ impl TlsHandshake {
     }
 
     /// Rejects a peer that is not using TLS at all. As in Go, it gets no alert.
-    fn look_at_first(&mut self, incoming: &[u8], outgoing: &mut Vec<u8>) -> Result<(), Failure> {
+    fn check_first_record(
+        &mut self,
+        incoming: &[u8],
+        outgoing: &mut Vec<u8>,
+    ) -> Result<(), Failure> {
         let Some([kind, major, ..]) = incoming.first_chunk::<HEADER_BYTES>() else {
             return Ok(());
         };
@@ -149,7 +157,11 @@ impl TlsHandshake {
     }
 
     /// Exposes the next record to rustls if it is complete, and returns whether it was.
-    fn show_more(&mut self, incoming: &[u8], outgoing: &mut Vec<u8>) -> Result<bool, Failure> {
+    fn expose_next_record(
+        &mut self,
+        incoming: &[u8],
+        outgoing: &mut Vec<u8>,
+    ) -> Result<bool, Failure> {
         let rest = &incoming[self.shown..];
         let Some(len) = whole_len(rest) else {
             return Ok(false);
@@ -208,7 +220,7 @@ impl TlsHandshake {
     ///
     /// # Errors
     /// If the peer's certificate is not accepted.
-    pub fn into_stream(self, outgoing: &mut Vec<u8>) -> Result<(Stream, Secured), Failure> {
+    pub fn into_stream(self, outgoing: &mut Vec<u8>) -> Result<(Stream, TlsInfo), Failure> {
         let secured = secured(self.connection.state())?;
         let (secrets, keys) = self
             .connection
@@ -232,16 +244,16 @@ impl TlsHandshake {
 ///
 /// # Errors
 /// If the server does not accept the client's certificate.
-pub fn accepted(acceptor: &Acceptor, connection: &CommonState) -> Result<Secured, Failure> {
+pub fn accepted(acceptor: &Acceptor, connection: &CommonState) -> Result<TlsInfo, Failure> {
     let secured = secured(connection)?;
     examine(acceptor, &secured.peer)?;
     Ok(secured)
 }
 
-fn secured(connection: &CommonState) -> Result<Secured, Failure> {
+fn secured(connection: &CommonState) -> Result<TlsInfo, Failure> {
     let suite = connection.negotiated_cipher_suite();
     let chain = connection.peer_certificates().unwrap_or_default();
-    Ok(Secured {
+    Ok(TlsInfo {
         version: match connection.protocol_version() {
             Some(ProtocolVersion::TLSv1_3) => "1.3",
             _ => "1.2",

@@ -54,7 +54,7 @@ pub const HTTP1: &[u8] = b"http/1.1";
 
 /// The properties of a connection after its TLS handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Secured {
+pub struct TlsInfo {
     /// `1.2` or `1.3`.
     pub version: &'static str,
     /// The IANA name.
@@ -67,10 +67,10 @@ pub struct Secured {
     pub leaf: Option<Box<[u8]>>,
 }
 
-impl Secured {
+impl TlsInfo {
     /// Memory usage in bytes.
     pub fn bytes(&self) -> usize {
         let peer = self.peer.iter().map(PeerCertificate::bytes);
-        size_of::<Secured>() + peer.sum::<usize>() + self.leaf.as_ref().map_or(0, |leaf| leaf.len())
+        size_of::<TlsInfo>() + peer.sum::<usize>() + self.leaf.as_ref().map_or(0, |leaf| leaf.len())
     }
 }

@@ -1,7 +1,7 @@
 //! Test support: certificates, and an in-memory rustls client as the peer.
 
 use super::acceptor::World;
-use super::{Acceptor, Secured};
+use super::{Acceptor, TlsInfo};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     date_time_ymd,
@@ -25,7 +25,7 @@ use trunkline_configuration::config::tls::{CertificateFiles, HandshakeFirst, Tls
 pub(crate) const TODAY: u64 = 1_767_225_600;
 
 /// Files in memory, an authority and a clock.
-pub(crate) struct TestWorld {
+pub(crate) struct TestTlsEnvironment {
     files: HashMap<PathBuf, Vec<u8>>,
     pub(crate) authority: Issuer<'static, KeyPair>,
     today: Arc<AtomicU64>,
@@ -42,7 +42,7 @@ impl TimeProvider for Stopped {
     }
 }
 
-impl World for TestWorld {
+impl World for TestTlsEnvironment {
     fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
         let found = self.files.get(path).cloned();
         found.ok_or_else(|| format!("open {}: no such file or directory", path.display()))
@@ -64,14 +64,14 @@ pub(crate) enum Purpose {
     Client,
 }
 
-impl TestWorld {
+impl TestTlsEnvironment {
     /// With `ca.pem`, and a server certificate for `localhost` in `server.pem` and `server.key`.
-    pub(crate) fn new() -> TestWorld {
+    pub(crate) fn new() -> TestTlsEnvironment {
         let key = KeyPair::generate().unwrap();
         let mut params = params("test authority", &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).unwrap();
-        let mut world = TestWorld {
+        let mut world = TestTlsEnvironment {
             files: HashMap::new(),
             authority: Issuer::new(params, key),
             today: Arc::new(AtomicU64::new(TODAY)),
@@ -241,6 +241,6 @@ pub(crate) fn without_resumption(mut config: ClientConfig) -> ClientConfig {
     config
 }
 
-pub(crate) fn versions(secured: &Secured) -> (&'static str, &'static str) {
+pub(crate) fn versions(secured: &TlsInfo) -> (&'static str, &'static str) {
     (secured.version, secured.cipher_suite)
 }

@@ -182,7 +182,7 @@ impl Sealer {
 
     /// Advances the sequence number so that only `left` records remain under this key.
     #[cfg(test)]
-    pub(super) fn wear_out(&mut self, left: u64) {
+    pub(super) fn exhaust_key(&mut self, left: u64) {
         self.key.seq = self.limit() - left;
     }
 

@@ -100,7 +100,7 @@ impl StoresServerSessions for Resumption {
 #[cfg(test)]
 mod tests {
     use super::super::acceptor::World;
-    use super::super::pair::{Purpose, TODAY, TestWorld, params};
+    use super::super::pair::{Purpose, TODAY, TestTlsEnvironment, params};
     use super::*;
     use rustls::crypto::aws_lc_rs::Ticketer;
     use rustls::pki_types::CertificateDer;
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn a_session_ends_with_the_first_certificate_of_its_chain() {
-        let mut world = TestWorld::new();
+        let mut world = TestTlsEnvironment::new();
         let mut chain = Vec::new();
         for (name, last_year) in [("own", 2027), ("authority", 2026)] {
             let mut params = params(name, &[]);

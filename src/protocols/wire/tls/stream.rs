@@ -17,7 +17,7 @@ use trunkline_base::budget::price;
 
 /// Maximum number of consecutive records without data. A peer that sends more is only wasting CPU
 /// time.
-const USELESS_MAX: u8 = 32;
+const IGNORED_RECORDS_MAX: u8 = 32;
 const NEW_SESSION_TICKET: u8 = 4;
 const KEY_UPDATE: u8 = 24;
 const UPDATE_REQUESTED: u8 = 1;
@@ -68,7 +68,7 @@ pub enum Ending {
 
 /// The key has reached its usage limit, and TLS 1.2 cannot update it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WornOut;
+pub struct KeysExhausted;
 
 impl Stream {
     pub(super) fn new(secrets: ExtractedSecrets, keys: Keys) -> Option<Stream> {
@@ -129,7 +129,7 @@ impl Stream {
         slices: impl Iterator<Item = &'a [u8]>,
         len: usize,
         into: &mut Vec<u8>,
-    ) -> Result<(), WornOut> {
+    ) -> Result<(), KeysExhausted> {
         if self.has_ended {
             return Ok(());
         }
@@ -142,17 +142,17 @@ impl Stream {
 
     /// Closes the stream cleanly. Idempotent.
     pub fn close_notify(&mut self, outgoing: &mut Vec<u8>) {
-        self.say_alert(WARNING, AlertDescription::CloseNotify, outgoing);
+        self.send_alert(WARNING, AlertDescription::CloseNotify, outgoing);
     }
 
     /// Closes the stream with an alert.
     pub(super) fn close(&mut self, alert: AlertDescription, outgoing: &mut Vec<u8>) {
-        self.say_alert(FATAL, alert, outgoing);
+        self.send_alert(FATAL, alert, outgoing);
     }
 
     #[cfg(test)]
-    pub(super) fn wear_out(&mut self, left: u64) {
-        self.sealer.wear_out(left);
+    pub(super) fn exhaust_key(&mut self, left: u64) {
+        self.sealer.exhaust_key(left);
     }
 
     pub fn has_ended(&self) -> bool {
@@ -246,14 +246,14 @@ impl Stream {
         outgoing: &mut Vec<u8>,
     ) -> Result<Opened<'static>, Ending> {
         self.useless += 1;
-        if self.useless > USELESS_MAX {
+        if self.useless > IGNORED_RECORDS_MAX {
             self.close(AlertDescription::UnexpectedMessage, outgoing);
             return Err(Ending::Broken("tls: too many ignored records".to_owned()));
         }
         match (content, plain) {
             (Content::Data, _) => Ok(Opened::Nothing),
             (Content::Alert, &[level, description]) => {
-                self.hear_alert(level, AlertDescription::from(description))?;
+                self.handle_alert(level, AlertDescription::from(description))?;
                 Ok(Opened::Nothing)
             }
             (Content::Handshake, &[KEY_UPDATE, 0, 0, 1, request @ (0 | UPDATE_REQUESTED)])
@@ -273,7 +273,7 @@ impl Stream {
         }
     }
 
-    fn hear_alert(&mut self, level: u8, alert: AlertDescription) -> Result<(), Ending> {
+    fn handle_alert(&mut self, level: u8, alert: AlertDescription) -> Result<(), Ending> {
         match alert {
             AlertDescription::CloseNotify => Err(Ending::Closed),
             AlertDescription::UserCanceled => Ok(()),
@@ -303,12 +303,12 @@ impl Stream {
     }
 
     /// Sends a key update, and switches to the new key.
-    fn update_sealer(&mut self, into: &mut Vec<u8>) -> Result<(), WornOut> {
+    fn update_sealer(&mut self, into: &mut Vec<u8>) -> Result<(), KeysExhausted> {
         if !self.is_1_3 {
-            return Err(WornOut);
+            return Err(KeysExhausted);
         }
-        let (seq, secrets) = self.keys.update_tx_secret().map_err(|_| WornOut)?;
-        let sealer = Sealer::new(ProtocolVersion::TLSv1_3, seq, &secrets).ok_or(WornOut)?;
+        let (seq, secrets) = self.keys.update_tx_secret().map_err(|_| KeysExhausted)?;
+        let sealer = Sealer::new(ProtocolVersion::TLSv1_3, seq, &secrets).ok_or(KeysExhausted)?;
         self.sealer
             .seal(Content::Handshake, &[KEY_UPDATE, 0, 0, 1, 0], into);
         self.sealer = sealer;
@@ -335,7 +335,7 @@ impl Stream {
         Ending::Broken(text)
     }
 
-    fn say_alert(&mut self, level: u8, alert: AlertDescription, outgoing: &mut Vec<u8>) {
+    fn send_alert(&mut self, level: u8, alert: AlertDescription, outgoing: &mut Vec<u8>) {
         if !std::mem::replace(&mut self.has_ended, true) {
             let plain = [level, u8::from(alert)];
             self.sealer.seal(Content::Alert, &plain, outgoing);

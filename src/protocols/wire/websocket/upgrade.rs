@@ -4,7 +4,7 @@
 //! (`websocket.go`).
 
 use super::Policy;
-use super::framing::{Agreement, Browser};
+use super::framing::{Browser, NegotiatedOptions};
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use data_encoding::BASE64;
 use httparse::{EMPTY_HEADER, Request, Status};
@@ -43,7 +43,7 @@ pub struct Introduction {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Accepted {
     pub response: Vec<u8>,
-    pub agreement: Agreement,
+    pub agreement: NegotiatedOptions,
     pub introduction: Introduction,
 }
 
@@ -86,7 +86,7 @@ impl<'a> Headers<'a> {
 
 /// Whether it is worth calling [`answer`], now that the request has grown from `before` bytes. A
 /// long request that arrives in many chunks is only parsed at its end.
-pub fn may_be_answered(bytes: &[u8], before: usize) -> bool {
+pub fn may_be_complete(bytes: &[u8], before: usize) -> bool {
     let fresh = &bytes[before.saturating_sub(2)..];
     !(SHORT_BYTES_MAX..REQUEST_BYTES_MAX).contains(&bytes.len())
         || memmem::find(fresh, b"\n\r\n").is_some()
@@ -137,7 +137,7 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
         name.trim().eq_ignore_ascii_case(COMPRESSION)
     };
     let asks_for_deflate = policy.options.compression && extensions.any(is_compression);
-    let agreement = Agreement {
+    let agreement = NegotiatedOptions {
         // Deflate is too slow for the shard that has all links.
         compresses: asks_for_deflate && !is_leaf,
         without_masks: headers
@@ -265,7 +265,7 @@ pub fn proof_of(key: &str) -> String {
 }
 
 /// The response that turns the connection into a WebSocket.
-fn accept(key: &str, agreement: Agreement, policy: &Policy) -> Vec<u8> {
+fn accept(key: &str, agreement: NegotiatedOptions, policy: &Policy) -> Vec<u8> {
     let mut lines = vec![
         "HTTP/1.1 101 Switching Protocols".to_owned(),
         "Upgrade: websocket".to_owned(),
@@ -278,7 +278,10 @@ fn accept(key: &str, agreement: Agreement, policy: &Policy) -> Vec<u8> {
 }
 
 /// The headers of an accepting response that do not depend on the version of HTTP.
-pub fn agreed_headers(agreement: Agreement, policy: &Policy) -> impl Iterator<Item = (&str, &str)> {
+pub fn agreed_headers(
+    agreement: NegotiatedOptions,
+    policy: &Policy,
+) -> impl Iterator<Item = (&str, &str)> {
     let extension = "permessage-deflate; server_no_context_takeover; client_no_context_takeover";
     let agreed = [
         agreement
@@ -352,7 +355,7 @@ mod tests {
         let accepted = ask(Websocket::default(), "").expect("a request");
         let response = String::from_utf8(accepted.response).expect("a text");
         assert!(response.contains("\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"));
-        assert_eq!(accepted.agreement, Agreement::default());
+        assert_eq!(accepted.agreement, NegotiatedOptions::default());
     }
 
     #[test]
@@ -432,8 +435,8 @@ mod tests {
             let request = format!("{REQUEST}X: {}{end}", "x".repeat(SHORT_BYTES_MAX));
             let bytes = request.as_bytes();
             let len = request.len();
-            assert!((0..len).all(|before| may_be_answered(bytes, before)));
-            assert!(!may_be_answered(&bytes[..len - 1], 0));
+            assert!((0..len).all(|before| may_be_complete(bytes, before)));
+            assert!(!may_be_complete(&bytes[..len - 1], 0));
         }
     }
 
@@ -482,7 +485,7 @@ mod tests {
             ("bob", "x=y")
         );
         assert!(introduction.cookies.password.is_empty());
-        let agreement = Agreement {
+        let agreement = NegotiatedOptions {
             names_mqtt: false,
             compresses: true,
             without_masks: true,

@@ -177,7 +177,7 @@ fn an_earlier_version_names_the_accounts_that_another_shard_has_already() {
     };
     let _refused = with("REFUSED");
     let next = with("NEW");
-    before.give_way_to(&next);
+    before.prepare_successor(&next);
     assert_eq!(before.name(id), "NEW");
     assert!(before.get(id).is_none());
 }

@@ -3,7 +3,8 @@
 use super::*;
 use std::collections::HashMap;
 use trunkline_base::limits::{
-    GROUP_MEMBERS_LISTED, QUEUE_GROUPS_MAX, RENDERED_HEADS_BYTES_MAX, TWINS_MAX, WALK_NODES_MAX,
+    GROUP_MEMBERS_LISTED, IDENTICAL_SUBSCRIPTIONS_MAX, QUEUE_GROUPS_MAX, RENDERED_HEADS_BYTES_MAX,
+    WALK_NODES_MAX,
 };
 use trunkline_base::rng::Rng;
 
@@ -36,7 +37,7 @@ fn thousands_of_members_come_and_go_at_random() {
         match rng.below(10) {
             0 => {
                 let weight = rng.below(3);
-                interest.peer_wants(
+                interest.apply_peer_update(
                     shard_id(1),
                     &InterestUpdate::new(
                         Layer::own(AccountId::GLOBAL),
@@ -79,7 +80,7 @@ fn thousands_of_members_come_and_go_at_random() {
     }
     for queue in peers.keys() {
         let layer = Layer::own(AccountId::GLOBAL);
-        interest.peer_wants(
+        interest.apply_peer_update(
             shard_id(1),
             &InterestUpdate::new(layer, b"a.b", queue.as_bytes(), 0),
         );
@@ -247,7 +248,7 @@ fn twins_are_counted_exactly_whoever_comes_and_goes() {
 #[test]
 fn a_connection_has_only_so_many_subscriptions_that_ask_for_the_same() {
     let mut interest = Interest::new(Arc::default(), 3);
-    let mut ids: Vec<SubscriptionId> = (0..=TWINS_MAX)
+    let mut ids: Vec<SubscriptionId> = (0..=IDENTICAL_SUBSCRIPTIONS_MAX)
         .map(|number| ask(&mut interest, ["a", "*"][number % 2], "").expect("below the limit"))
         .collect();
     ids.push(ask(&mut interest, "a", "").expect("two of them are the first of their kind"));
@@ -281,8 +282,12 @@ fn a_connection_has_only_so_many_queue_groups_on_wildcards() {
         asked.map(|id| ids.push(id)).err()
     });
     assert_eq!(refused, Some(LimitExceeded::Twins));
-    let patterns = TWINS_MAX / QUEUE_GROUPS_MAX + 1;
-    assert_eq!(ids.len(), TWINS_MAX + patterns, "the first of each is none");
+    let patterns = IDENTICAL_SUBSCRIPTIONS_MAX / QUEUE_GROUPS_MAX + 1;
+    assert_eq!(
+        ids.len(),
+        IDENTICAL_SUBSCRIPTIONS_MAX + patterns,
+        "the first of each is none"
+    );
     ask(&mut interest, "c.*", "q").expect("another pattern");
     let literal = ["q", "r"].map(|queue| ask(&mut interest, "a.b", queue));
     assert!(literal.iter().all(Result::is_ok), "it has its own limit");
@@ -297,24 +302,24 @@ fn what_many_subscriptions_elsewhere_cost_is_known_here() {
     let price = |interest: &mut Interest, tail_len: usize| {
         let known = interest.answer(GLOBAL, b"a.b", &mut Memo::default());
         match known.expect("a subject").answer.recipients() {
-            Recipients::Many(fanout) => fanout.price_elsewhere(tail_len),
+            Recipients::Many(fanout) => fanout.remote_shard_cost(tail_len),
             _ => 0,
         }
     };
-    interest.peer_wants(shard_id(1), &InterestUpdate::new(layer, b"a.b", b"", 1));
+    interest.apply_peer_update(shard_id(1), &InterestUpdate::new(layer, b"a.b", b"", 1));
     assert_eq!(price(&mut interest, 10), 0, "one is not many");
-    interest.peer_wants(shard_id(1), &InterestUpdate::new(layer, b"a.b", b"", 64));
-    interest.peer_wants(shard_id(2), &InterestUpdate::new(layer, b"a.b", b"", 1024));
-    interest.peer_wants(shard_id(2), &InterestUpdate::new(layer, b"a.*", b"", 32));
+    interest.apply_peer_update(shard_id(1), &InterestUpdate::new(layer, b"a.b", b"", 64));
+    interest.apply_peer_update(shard_id(2), &InterestUpdate::new(layer, b"a.b", b"", 1024));
+    interest.apply_peer_update(shard_id(2), &InterestUpdate::new(layer, b"a.*", b"", 32));
     assert!(
         (1056..1070).contains(&price(&mut interest, 10)),
         "the shards work side by side"
     );
     assert!(price(&mut interest, 1000) > 3 * 1056, "bytes count");
-    interest.peer_wants(shard_id(2), &InterestUpdate::new(layer, b"a.b", b"", 0));
+    interest.apply_peer_update(shard_id(2), &InterestUpdate::new(layer, b"a.b", b"", 0));
     assert!((64..100).contains(&price(&mut interest, 10)));
-    interest.peer_wants(shard_id(1), &InterestUpdate::new(layer, b"a.b", b"", 0));
-    interest.peer_wants(shard_id(2), &InterestUpdate::new(layer, b"a.*", b"", 0));
+    interest.apply_peer_update(shard_id(1), &InterestUpdate::new(layer, b"a.b", b"", 0));
+    interest.apply_peer_update(shard_id(2), &InterestUpdate::new(layer, b"a.*", b"", 0));
     assert!(interest.subscription_counts.is_empty());
 }
 

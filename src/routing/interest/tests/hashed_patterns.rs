@@ -31,7 +31,7 @@ proptest! {
         ), 0..80),
     ) {
         let mut interest = Interest::new(accounts(), 11);
-        interest.do_without_names();
+        interest.use_hashed_patterns();
         let mut wanted = BTreeSet::new();
         let ends = changes.iter().map(|&(shard, is_link, text, _)| (shard, is_link, text, 0));
         for (shard, is_link, text, weight) in changes.iter().copied().chain(ends) {
@@ -40,7 +40,7 @@ proptest! {
                 is_first: !wanted.remove(&(shard, is_link, text)),
                 ..InterestUpdate::new(layer, text.as_bytes(), b"", weight)
             };
-            interest.peer_wants(shard_id(shard), &wants);
+            interest.apply_peer_update(shard_id(shard), &wants);
             wanted.extend((weight > 0).then_some((shard, is_link, text)));
             for subject in SUBJECTS {
                 let matching = wanted.iter().filter(|(.., text)| Model::matches(text, subject));
@@ -61,11 +61,11 @@ proptest! {
 #[test]
 fn subjects_and_inboxes_need_no_name_and_stay_in_their_account() {
     let mut interest = Interest::new(accounts(), 11);
-    interest.do_without_names();
+    interest.use_hashed_patterns();
     let layer = Layer::own(AccountId::GLOBAL);
     let other = Scope::published(AccountId(2));
     for (text, subject) in [("a.b", "a.b"), ("_INBOX.x.*", "_INBOX.x.1")] {
-        interest.peer_wants(
+        interest.apply_peer_update(
             shard_id(1),
             &InterestUpdate::new(layer, text.as_bytes(), b"", 1),
         );

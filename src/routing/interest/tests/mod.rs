@@ -404,7 +404,7 @@ proptest! {
     fn answers_are_the_naive_models(operations in operations(), has_names in any::<bool>()) {
         let mut interest = Interest::new(accounts(), 11);
         if !has_names {
-            interest.do_without_names();
+            interest.use_hashed_patterns();
         }
         interest.hide(SHY, Some(hidden_from_the_shy()));
         let mut model = Model::default();
@@ -472,7 +472,7 @@ proptest! {
     fn answers_for_subjects_used_once_are_complete(operations in operations(), has_names in any::<bool>()) {
         let mut interest = Interest::new(accounts(), 11);
         if !has_names {
-            interest.do_without_names();
+            interest.use_hashed_patterns();
         }
         let mut ids = Vec::new();
         for operation in operations {
@@ -485,7 +485,7 @@ proptest! {
                 }
                 Operation::Subscribe { shard, account, pattern: text, queue } => {
                     let layer = Layer::own(AccountId(account));
-                    interest.peer_wants(shard_id(shard), &InterestUpdate::new(layer, text.as_bytes(), queue.as_bytes(), 1));
+                    interest.apply_peer_update(shard_id(shard), &InterestUpdate::new(layer, text.as_bytes(), queue.as_bytes(), 1));
                 }
                 Operation::Unsubscribe(index) if !ids.is_empty() => {
                     let id = ids.swap_remove(index.index(ids.len()));
@@ -533,12 +533,12 @@ fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
     ];
     for other in others {
         let mut interest = Interest::new(accounts(), 11);
-        interest.peer_wants(
+        interest.apply_peer_update(
             shard_id(1),
             &InterestUpdate::new(layer, b"$JS.ACK.S.>", b"", 1),
         );
         assert!(acks.iter().all(|ack| check_once(&mut interest, scope, ack)));
-        interest.peer_wants(
+        interest.apply_peer_update(
             shard_id(2),
             &InterestUpdate::new(layer, other.as_bytes(), b"", 1),
         );
@@ -555,7 +555,7 @@ fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
     for bucket in ["$KV.B", "$JS.API.DIRECT.GET.KV_B"] {
         let mut interest = Interest::new(accounts(), 11);
         let all = format!("{bucket}.>");
-        interest.peer_wants(
+        interest.apply_peer_update(
             shard_id(1),
             &InterestUpdate::new(layer, all.as_bytes(), b"", 1),
         );
@@ -576,7 +576,7 @@ fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
         for (number, rest) in ["a.b", "c.*", "*", "*.e.>"].into_iter().enumerate() {
             let pattern = format!("{bucket}.{rest}");
             let wants = InterestUpdate::new(layer, pattern.as_bytes(), b"", 1);
-            interest.peer_wants(shard_id(2), &wants);
+            interest.apply_peer_update(shard_id(2), &wants);
             for key in ["a.b", "c.#", "#", "d.e.#", "f.#.g"] {
                 check(&mut interest, &key.replace('#', &number.to_string()));
             }
@@ -640,7 +640,7 @@ fn hear(
                 is_first: !before.contains_key(kind),
                 ..InterestUpdate::new(layer, text.as_bytes(), queue.as_bytes(), weight)
             };
-            interest.peer_wants(shard_id(shard), &wants);
+            interest.apply_peer_update(shard_id(shard), &wants);
         }
     }
 }

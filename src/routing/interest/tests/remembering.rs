@@ -40,7 +40,7 @@ fn the_cache_stays_within_its_limit() {
     age(&mut interest);
     assert_eq!((interest.cached_count(), interest.cache.bytes()), (0, 0));
     assert_eq!(interest.cache.capacity(), 0, "memory is given back");
-    assert!(!interest.has_to_give_back());
+    assert!(!interest.has_reclaimable_memory());
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn remembered_answers_stay_within_their_bytes() {
         assert!(interest.cache.bytes() <= CACHED_BYTES_MAX);
         if number % 50 == 0 {
             // Invalidate all cached answers, so that they are rebuilt one by one.
-            interest.outdate_all();
+            interest.invalidate_all_answers();
         }
         ask(&mut interest, &format!("wide.{}{end}", number / 2));
         assert!(interest.cache.bytes() <= CACHED_BYTES_MAX);
@@ -101,7 +101,7 @@ fn what_a_wide_answer_was_made_in_is_given_back() {
     assert!(interest.scratch.plain.capacity() >= count);
     age(&mut interest);
     assert!(interest.scratch.plain.capacity() <= SCRATCH_KEPT);
-    assert!(!interest.has_to_give_back());
+    assert!(!interest.has_reclaimable_memory());
 }
 
 #[test]

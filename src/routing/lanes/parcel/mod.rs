@@ -40,7 +40,7 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits;
 use trunkline_protocols::protocol::message::UniformBatch;
 
-pub use publish_batch::CarriedPublishBatch;
+pub use publish_batch::ForwardedPublishBatch;
 pub use unpacking::{Items, Left};
 
 /// The items for one shard.
@@ -60,7 +60,7 @@ pub struct Parcel {
 pub enum Item<'a> {
     InterestUpdate(InterestUpdate<'a>),
     Messages(Carried<'a>),
-    PublishBatch(CarriedPublishBatch<'a>),
+    PublishBatch(ForwardedPublishBatch<'a>),
     /// Identifies the publisher of the next item, which is the response to a request with latency
     /// tracking. Alternatively, reports that the account's JetStream does not respond to a request.
     Responder {
@@ -176,7 +176,7 @@ impl Pause {
 }
 
 // The first byte of each item.
-const WANTS: u8 = 1;
+const INTEREST_UPDATE: u8 = 1;
 const MESSAGES: u8 = 2;
 const PAUSE: u8 = 3;
 const RESUME: u8 = 4;
@@ -252,7 +252,7 @@ impl Parcel {
     /// announcements.
     #[inline]
     pub fn announces(&self) -> bool {
-        self.packed.first() == Some(&WANTS)
+        self.packed.first() == Some(&INTEREST_UPDATE)
     }
 }
 

@@ -2,9 +2,9 @@
 
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
-    HOST_MESSAGE, MOVE, Move, PASSING, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL,
-    PUBLISH_BATCH, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED,
-    Ticket, WANTS, narrow,
+    HOST_MESSAGE, INTEREST_UPDATE, MOVE, Move, PASSING, PAUSE, PAUSE_HELD, PAUSE_LIFTED,
+    PAUSE_LONG, PAUSE_STALL, PUBLISH_BATCH, Parcel, Pause, REPORT, RESPONDER, RESUME, Report,
+    Routing, SHOWN, TRACED, Ticket, narrow,
 };
 use crate::interest::{InterestUpdate, Layer};
 use bytes::Bytes;
@@ -15,9 +15,9 @@ use trunkline_protocols::protocol::publish_batch::PublishBatch;
 
 impl Parcel {
     /// Packs an announcement, and returns its offset in the buffer.
-    pub fn put_wants(&mut self, wants: &InterestUpdate<'_>) -> usize {
+    pub fn put_interest_update(&mut self, wants: &InterestUpdate<'_>) -> usize {
         let place = self.packed.len();
-        self.packed.push(WANTS);
+        self.packed.push(INTEREST_UPDATE);
         self.put_number(wants.layer.number());
         self.put_number(wants.weight);
         self.packed.push(u8::from(wants.is_first));

@@ -8,18 +8,18 @@ use trunkline_protocols::protocol::publish_batch::PublishBatch;
 
 /// Messages for plain subscriptions, straight from their publisher's shard.
 #[derive(Clone, Copy, Debug)]
-pub struct CarriedPublishBatch<'a> {
+pub struct ForwardedPublishBatch<'a> {
     pub batch: PublishBatch<'a>,
     pub scope: Scope,
     pub publisher: Sender,
     pub echo: bool,
 }
 
-impl<'a> CarriedPublishBatch<'a> {
+impl<'a> ForwardedPublishBatch<'a> {
     /// The messages after the first `count`.
-    pub fn behind(self, count: usize) -> CarriedPublishBatch<'a> {
+    pub fn behind(self, count: usize) -> ForwardedPublishBatch<'a> {
         let batch = self.batch.behind(count);
-        CarriedPublishBatch { batch, ..self }
+        ForwardedPublishBatch { batch, ..self }
     }
 
     /// Iterates over the individual messages.

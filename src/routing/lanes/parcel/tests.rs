@@ -120,7 +120,7 @@ proptest! {
         let wants = InterestUpdate::new(layer, b"a.*", b"q", weight);
         let mut parcel = Parcel::default();
         let mut expected: Vec<Flat> = Vec::new();
-        parcel.put_wants(&wants);
+        parcel.put_interest_update(&wants);
         let scopes = [Scope::published(AccountId::MAX), Scope::served(AccountId(7))];
         for (subject, reply, payload, share, picks, plain, hops, count) in &messages {
             let mut tail = Vec::new();
@@ -250,7 +250,7 @@ proptest! {
         let report = Report { number, weight: other_number, steps: &tails, told: number, omitted: other_number, hops: number };
 
         let mut parcel = Parcel::default();
-        parcel.put_wants(&InterestUpdate::new(layer, &pattern, &queue, number));
+        parcel.put_interest_update(&InterestUpdate::new(layer, &pattern, &queue, number));
         parcel.put_messages(&uniform, shared.as_ref(), routing, names());
         parcel.put_resume(connection);
         parcel.put_traced(ticket, &UniformBatch::of_one(first), shared.as_ref(), routing, names());

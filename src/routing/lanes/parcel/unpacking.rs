@@ -2,9 +2,9 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    Carried, CarriedPublishBatch, HOST_MESSAGE, IN_DELIVERY_BATCH, Item, MESSAGES, MOVE, Move,
-    PASSING, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, PUBLISH_BATCH, Parcel,
-    Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, Sender, TRACED, Ticket, WANTS,
+    Carried, ForwardedPublishBatch, HOST_MESSAGE, IN_DELIVERY_BATCH, INTEREST_UPDATE, Item,
+    MESSAGES, MOVE, Move, PASSING, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL,
+    PUBLISH_BATCH, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, Sender, TRACED, Ticket,
 };
 use crate::interest::{Audience, InterestUpdate, Layer, Scope};
 use bytes::Bytes;
@@ -49,7 +49,7 @@ impl Parcel {
     }
 
     /// The layer number, pattern and queue group of the announcement at offset `place`.
-    pub(in crate::lanes) fn wants_at(&self, place: usize) -> (u32, &[u8], &[u8]) {
+    pub(in crate::lanes) fn interest_key_at(&self, place: usize) -> (u32, &[u8], &[u8]) {
         let mut items = self.items();
         items.left = &items.left[place..];
         match items.next() {
@@ -80,7 +80,7 @@ impl<'a> Iterator for Items<'a> {
         Some(match *kind {
             MESSAGES => Item::Messages(self.take_messages()),
             PUBLISH_BATCH => Item::PublishBatch(self.take_publish_batch()),
-            WANTS => {
+            INTEREST_UPDATE => {
                 let layer = Layer::from_number(self.take_number());
                 let weight = self.take_number();
                 let [is_first] = *self.take_array();
@@ -190,13 +190,13 @@ impl<'a> Items<'a> {
     }
 
     #[inline]
-    fn take_publish_batch(&mut self) -> CarriedPublishBatch<'a> {
+    fn take_publish_batch(&mut self) -> ForwardedPublishBatch<'a> {
         let [audience, echo, shard] = *self.take_array();
         let account = AccountId(self.take_number());
         let connection = self.take_connection();
         let places = self.take_bytes().as_chunks().0;
         let bytes = self.take_bytes();
-        CarriedPublishBatch {
+        ForwardedPublishBatch {
             batch: PublishBatch { bytes, places },
             scope: Scope::new(account, Audience::from_bits(audience)),
             publisher: Sender::new(ShardId(shard), connection),

@@ -10,8 +10,8 @@
 //!   it has no inbound link to this server.
 
 use super::dials::between;
-use super::link::{Dismissal, EdgeFacts, FIRST_GATEWAY_NUMBER, Link, LinkFacts};
-use super::link::{LinkNews, LinkOrder};
+use super::link::{EdgeInfo, FIRST_GATEWAY_NUMBER, Link, LinkCloseReason, LinkInfo};
+use super::link::{LinkCommand, LinkEvent};
 use super::membership::{Effect, Introduction, URL_BYTES_MAX, URLS_MAX};
 use super::retries::{DialStatus, Phase, Retries};
 use super::{LinkKind, shuffle};
@@ -140,12 +140,12 @@ impl Gateways {
         self.setup = setup;
         self.follow_options(now);
         if has_moved {
-            self.tell_inbound();
+            self.send_info_to_inbound();
         }
     }
 
     /// Updates the set of servers in this cluster.
-    pub fn follow_neighbours(&mut self, neighbours: Neighbours) {
+    pub fn update_neighbours(&mut self, neighbours: Neighbours) {
         let has_other_urls = neighbours.gateway_urls != self.neighbours.gateway_urls;
         for name in neighbours.names.difference(&self.neighbours.names) {
             // The link predates that server, so its handshake could not detect the duplicate name.
@@ -160,7 +160,7 @@ impl Gateways {
         }
         self.neighbours = neighbours;
         if has_other_urls {
-            self.tell_inbound();
+            self.send_info_to_inbound();
         }
     }
 
@@ -242,12 +242,7 @@ impl Gateways {
     }
 
     /// Handles a successful outbound handshake. Returns `None` if the dial is stale.
-    pub fn dialled(
-        &mut self,
-        dial: &GatewayDial,
-        met: Introduction,
-        now: Now,
-    ) -> Option<LinkFacts> {
+    pub fn dialled(&mut self, dial: &GatewayDial, met: Introduction, now: Now) -> Option<LinkInfo> {
         let cluster = dialling(&mut self.clusters, dial)?;
         let link = Link::numbered(dial.id);
         cluster.retries.mark_up(link, now);
@@ -255,8 +250,8 @@ impl Gateways {
         cluster.server_name.clone_from(&met.info.server_name);
         let is_configured = cluster.is_configured();
         self.renew_urls(&met.info);
-        let edge = EdgeFacts::new(LinkKind::GatewayOut, dial.name.clone());
-        Some(LinkFacts {
+        let edge = EdgeInfo::new(LinkKind::GatewayOut, dial.name.clone());
+        Some(LinkInfo {
             is_dialled: true,
             is_configured,
             ..met.into_edge(link, edge)
@@ -292,7 +287,7 @@ impl Gateways {
     ///
     /// # Errors
     /// If the link is rejected. The text is also sent to that server.
-    pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkFacts, String> {
+    pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkInfo, String> {
         let info = &met.info;
         let own = &self.setup.options.name;
         if !self.may_link(&info.gateway) || self.inbound.len() >= INBOUND_MAX {
@@ -303,7 +298,9 @@ impl Gateways {
         }
         self.check(info)?;
         // The server must have lost its previous link, although this side has not noticed yet.
-        self.close_inbound(Dismissal::Replaced, |old| old.server_id == info.server_id);
+        self.close_inbound(LinkCloseReason::Replaced, |old| {
+            old.server_id == info.server_id
+        });
         self.last_number += 1;
         let link = Link::numbered(self.last_number);
         self.inbound.push(Inbound {
@@ -323,10 +320,10 @@ impl Gateways {
         let others = self.clusters.iter();
         let others = others.filter(|(name, _)| **name != info.gateway);
         let lines = others.flat_map(|(name, cluster)| self.gossip_line("", name, cluster));
-        let order = LinkOrder::Send(lines.collect());
+        let order = LinkCommand::Send(lines.collect());
         self.effects.push(Effect::Order(link, order));
-        let edge = EdgeFacts::new(LinkKind::GatewayIn, info.gateway.clone());
-        Ok(LinkFacts {
+        let edge = EdgeInfo::new(LinkKind::GatewayIn, info.gateway.clone());
+        Ok(LinkInfo {
             is_configured,
             ..met.into_edge(link, edge)
         })
@@ -345,22 +342,22 @@ impl Gateways {
     }
 
     /// Handles an event that a shard reported for a link.
-    pub fn hear(&mut self, number: ClientNumber, news: &LinkNews, now: Now) {
+    pub fn hear(&mut self, number: ClientNumber, news: &LinkEvent, now: Now) {
         let mut all = self.clusters.iter_mut();
         let Some((name, cluster)) = all.find(|(_, one)| one.retries.has_link(number)) else {
-            if matches!(news, LinkNews::Ended { .. }) {
+            if matches!(news, LinkEvent::Ended { .. }) {
                 self.inbound.retain(|one| one.link.number != number);
             }
             return;
         };
         match news {
-            LinkNews::Info(info) if info.gateway_cmd == GATEWAY_GOSSIP => self.learn(info, now),
-            LinkNews::Info(info) if info.gateway_cmd == 0 && info.gateway == *name => {
+            LinkEvent::Info(info) if info.gateway_cmd == GATEWAY_GOSSIP => self.learn(info, now),
+            LinkEvent::Info(info) if info.gateway_cmd == 0 && info.gateway == *name => {
                 self.renew_urls(info);
             }
-            LinkNews::Info(_) | LinkNews::Synced | LinkNews::ReplicaLinkWanted(..) => {}
-            LinkNews::Refused { why, wait } => cluster.retries.mark_refused(why, *wait, now),
-            LinkNews::Ended { was_silent } => {
+            LinkEvent::Info(_) | LinkEvent::Synced | LinkEvent::ReplicaLinkWanted(..) => {}
+            LinkEvent::Refused { why, wait } => cluster.retries.mark_rejected(why, *wait, now),
+            LinkEvent::Ended { was_silent } => {
                 cluster.retries.mark_ended(*was_silent, now);
                 cluster.plan(self.setup.options.connect_backoff, &mut self.rng, now);
             }
@@ -382,24 +379,26 @@ impl Gateways {
     }
 
     /// Closes the links that were established with these credentials.
-    pub fn lock_out(&mut self, credentials: &ServerCredentials, why: Dismissal) {
+    pub fn lock_out(&mut self, credentials: &ServerCredentials, why: LinkCloseReason) {
         self.close_inbound(why, |one| one.credentials == *credentials);
         let all = self.clusters.values();
         let judged = all.filter(|one| one.credentials == *credentials);
         let links = judged.filter_map(|one| one.retries.link());
-        let orders = links.map(|link| Effect::Order(link, LinkOrder::Close(why)));
+        let orders = links.map(|link| Effect::Order(link, LinkCommand::Close(why)));
         self.effects.extend(orders);
     }
 
     /// Closes the links whose certificates are revoked. For an outbound link, `is_revoked` also
     /// receives the cluster's name.
     pub fn close_revoked(&mut self, is_revoked: impl Fn(Option<&str>, &ServerCredentials) -> bool) {
-        self.close_inbound(Dismissal::Revoked, |one| is_revoked(None, &one.credentials));
+        self.close_inbound(LinkCloseReason::Revoked, |one| {
+            is_revoked(None, &one.credentials)
+        });
         for (name, cluster) in &self.clusters {
             if let Some(link) = cluster.retries.link()
                 && is_revoked(Some(name.as_str()), &cluster.credentials)
             {
-                let order = LinkOrder::Close(Dismissal::Revoked);
+                let order = LinkCommand::Close(LinkCloseReason::Revoked);
                 self.effects.push(Effect::Order(link, order));
             }
         }
@@ -447,11 +446,14 @@ impl Gateways {
         }
         let unknown = self.clusters.values().filter(|one| !one.is_configured());
         let links = unknown.filter_map(|cluster| cluster.retries.link());
-        let orders = links.map(|link| Effect::Order(link, LinkOrder::Close(Dismissal::Removed)));
+        let orders =
+            links.map(|link| Effect::Order(link, LinkCommand::Close(LinkCloseReason::Removed)));
         self.effects.extend(orders);
         self.clusters.retain(|_, cluster| cluster.is_configured());
         let known: BTreeSet<String> = self.clusters.keys().cloned().collect();
-        self.close_inbound(Dismissal::Removed, |one| !known.contains(&one.cluster));
+        self.close_inbound(LinkCloseReason::Removed, |one| {
+            !known.contains(&one.cluster)
+        });
     }
 
     fn may_link(&self, name: &str) -> bool {
@@ -502,15 +504,15 @@ impl Gateways {
         info.line()
     }
 
-    fn tell_inbound(&mut self) {
+    fn send_info_to_inbound(&mut self) {
         let line = self.own_info().line();
-        let order = |one: &Inbound| Effect::Order(one.link, LinkOrder::Send(line.clone()));
+        let order = |one: &Inbound| Effect::Order(one.link, LinkCommand::Send(line.clone()));
         self.effects.extend(self.inbound.iter().map(order));
     }
 
-    fn close_inbound(&mut self, why: Dismissal, is_meant: impl Fn(&Inbound) -> bool) {
+    fn close_inbound(&mut self, why: LinkCloseReason, is_meant: impl Fn(&Inbound) -> bool) {
         let closed = self.inbound.extract_if(.., |one| is_meant(one));
-        let orders = closed.map(|one| Effect::Order(one.link, LinkOrder::Close(why)));
+        let orders = closed.map(|one| Effect::Order(one.link, LinkCommand::Close(why)));
         self.effects.extend(orders);
     }
 }

@@ -5,7 +5,7 @@ use crate::links::tests::met;
 use trunkline_configuration::config::gateway::RemoteGateway;
 
 const NOW: Now = Now::ZERO;
-const ENDED: LinkNews = LinkNews::Ended { was_silent: false };
+const ENDED: LinkEvent = LinkEvent::Ended { was_silent: false };
 
 fn info(cluster: &str) -> RouteInfo {
     RouteInfo {
@@ -55,8 +55,8 @@ fn orders(gateways: &mut Gateways) -> (String, usize) {
     let mut closed = 0;
     for effect in gateways.take_effects() {
         match effect {
-            Effect::Order(_, LinkOrder::Send(line)) => lines += str::from_utf8(&line).unwrap(),
-            Effect::Order(_, LinkOrder::Close(_)) => closed += 1,
+            Effect::Order(_, LinkCommand::Send(line)) => lines += str::from_utf8(&line).unwrap(),
+            Effect::Order(_, LinkCommand::Close(_)) => closed += 1,
             Effect::Log(_) => {}
         }
     }
@@ -155,7 +155,7 @@ fn inbound_links_hear_of_new_servers_and_replace_older_ones() {
         gateways.accepted(met(info("north")), NOW).unwrap();
     }
     assert_eq!(orders(&mut gateways).1, 1);
-    gateways.follow_neighbours(Neighbours {
+    gateways.update_neighbours(Neighbours {
         gateway_urls: ["east-2:7222".to_owned()].into(),
         ..Neighbours::default()
     });

@@ -27,7 +27,7 @@ pub struct Departure {
 
 /// A configured route that reaches no server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RouteFault {
+pub struct RouteFailure {
     /// As `host:port`.
     pub address: String,
     /// Why the last dial failed.
@@ -62,7 +62,7 @@ pub(super) struct Causes {
 }
 
 impl Causes {
-    pub(super) fn note_departure(&mut self, remote: &Remote, now: Now) {
+    pub(super) fn record_departure(&mut self, remote: &Remote, now: Now) {
         let info = &remote.info;
         self.departures.retain(|one| one.name != info.server_name);
         if self.departures.len() == REMEMBERED_MAX {
@@ -111,11 +111,11 @@ impl Membership {
         now: Now,
     ) -> Result<(), Refusal> {
         let host = from.ip().to_canonical().to_string();
-        self.note_if_namesake(info, host_port(&host, info.port), now);
+        self.record_if_namesake(info, host_port(&host, info.port), now);
         self.check_name(info)
     }
 
-    pub(super) fn note_if_namesake(&mut self, info: &RouteInfo, address: String, now: Now) {
+    pub(super) fn record_if_namesake(&mut self, info: &RouteInfo, address: String, now: Now) {
         if self.check_name(info).is_ok() {
             return;
         }
@@ -153,7 +153,7 @@ impl Membership {
         of_others.chain(own).collect()
     }
 
-    pub(super) fn fault_of(&self, target: &Target) -> RouteFault {
+    pub(super) fn fault_of(&self, target: &Target) -> RouteFailure {
         let (reason, is_refused) = match &target.last_failure {
             Some(DialFailure::Refused(why)) => (&**why, true),
             Some(DialFailure::Broken(why)) => (&**why, false),
@@ -163,7 +163,7 @@ impl Membership {
         let mut departures = self.causes.departures.iter();
         let departure = departures.rfind(|one| target.is_for(&one.id) || one.address == address);
         let visible = reason.chars().filter(|letter| !letter.is_control());
-        RouteFault {
+        RouteFailure {
             reason: visible.take(REASON_CHARS_MAX).collect(),
             is_refused,
             is_namesake: is_refused && self.causes.namesakes.keys().any(|id| target.is_for(id)),

@@ -2,7 +2,7 @@
 
 use super::{Effect, Membership};
 use crate::links::dials::Origin;
-use crate::links::link::{LinkOrder, RouteSlot};
+use crate::links::link::{LinkCommand, RouteSlot};
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_protocols::protocol::route::greeting::{GossipMode, RouteInfo};
@@ -33,7 +33,7 @@ impl Membership {
                 Origin::Accepted => GossipMode::Disabled,
                 Origin::Gossip(_) => GossipMode::Default,
             };
-            let order = LinkOrder::Send(news.line());
+            let order = LinkCommand::Send(news.line());
             self.effects.push(Effect::Order(first.link, order));
         }
     }

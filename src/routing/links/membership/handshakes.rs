@@ -4,7 +4,9 @@
 use super::{Effect, Established, Membership, REMOTES_MAX, REPLACEABLE_AFTER, Remote};
 use crate::auth::ServerCredentials;
 use crate::links::dials::{DialFailure, DialId, Origin, Presence, State};
-use crate::links::link::{Dismissal, EdgeFacts, Link, LinkFacts, LinkOrder, RouteSlot, Share};
+use crate::links::link::{
+    EdgeInfo, Link, LinkCloseReason, LinkCommand, LinkInfo, RouteSlot, Share,
+};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
@@ -56,7 +58,7 @@ impl Membership {
         }
         target.server = Some(info.server_id.clone());
         let address = target.url.to_string();
-        self.note_if_namesake(info, address, now);
+        self.record_if_namesake(info, address, now);
         if self.presence_of(&info.server_id) == Presence::All {
             return Err(DialFailure::NotNeeded);
         }
@@ -111,7 +113,7 @@ impl Membership {
         dial: DialId,
         met: Introduction,
         now: Now,
-    ) -> Result<LinkFacts, DialFailure> {
+    ) -> Result<LinkInfo, DialFailure> {
         let target = self.dials.get(dial).ok_or(DialFailure::NotNeeded)?;
         let State::Dialling(Some(slot)) = target.state.clone() else {
             return Err(DialFailure::NotNeeded);
@@ -153,7 +155,7 @@ impl Membership {
         self.log(Level::Info, format!("Cluster name updated to {theirs}"));
         // The remotes learn the name when they are dialled again.
         for server in self.remotes.keys().cloned().collect::<Vec<_>>() {
-            self.dismiss(&server, Dismissal::Renamed);
+            self.dismiss(&server, LinkCloseReason::Renamed);
         }
         self.plan(now);
         Ok(())
@@ -163,7 +165,7 @@ impl Membership {
     ///
     /// # Errors
     /// If the request is rejected.
-    pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkFacts, Refusal> {
+    pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkInfo, Refusal> {
         let info = &met.info;
         if info.server_id == self.setup.own.server_id || self.setup.own.ldm {
             return Err(Refusal::Duplicate);
@@ -218,7 +220,7 @@ impl Membership {
         origin: Origin,
         dial: Option<DialId>,
         now: Now,
-    ) -> LinkFacts {
+    ) -> LinkInfo {
         let mut info = met.info;
         if info.ip.is_empty() {
             let host = met.address.ip().to_canonical().to_string();
@@ -252,7 +254,7 @@ impl Membership {
             },
         );
         if let Some(old) = old {
-            self.order(old.link, LinkOrder::Close(Dismissal::Replaced));
+            self.order(old.link, LinkCommand::Close(LinkCloseReason::Replaced));
         }
         if origin == Origin::Accepted {
             self.learn(&info, origin, now);
@@ -261,7 +263,7 @@ impl Membership {
             self.gossip(&info, &slot, origin);
         }
         self.plan(now);
-        LinkFacts {
+        LinkInfo {
             edge: None,
             link,
             address: met.address,
@@ -288,10 +290,10 @@ impl Membership {
 
 impl Introduction {
     /// Builds the properties of an edge link. It defaults to an inbound link for all accounts.
-    pub(in crate::links) fn into_edge(self, link: Link, edge: EdgeFacts) -> LinkFacts {
+    pub(in crate::links) fn into_edge(self, link: Link, edge: EdgeInfo) -> LinkInfo {
         let info = self.info;
         let is_trunkline = !info.trunkline.is_empty();
-        LinkFacts {
+        LinkInfo {
             link,
             address: self.address,
             server_id: info.server_id,

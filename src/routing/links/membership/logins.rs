@@ -7,7 +7,7 @@
 use super::Membership;
 use crate::auth::ServerCredentials;
 use crate::links::dials::Origin;
-use crate::links::link::{Dismissal, LinkNews, LinkOrder};
+use crate::links::link::{LinkCloseReason, LinkCommand, LinkEvent};
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::cluster::Login;
 
@@ -27,7 +27,7 @@ impl Membership {
 
     /// Closes the links that were established with these credentials. A remote that is known only
     /// from its inbound login is no longer dialled, and its outbound links are closed too.
-    pub fn lock_out(&mut self, credentials: &ServerCredentials, why: Dismissal, now: Now) {
+    pub fn lock_out(&mut self, credentials: &ServerCredentials, why: LinkCloseReason, now: Now) {
         self.lock_out_replica_links(credentials, why);
         let mut closed = Vec::new();
         for (server, remote) in &self.remotes {
@@ -46,8 +46,8 @@ impl Membership {
                 .forget(server, |origin| origin == Origin::Accepted);
         }
         for link in closed {
-            self.order(link, LinkOrder::Close(why));
-            self.hear(link.number, LinkNews::Ended { was_silent: false }, now);
+            self.order(link, LinkCommand::Close(why));
+            self.hear(link.number, LinkEvent::Ended { was_silent: false }, now);
         }
     }
 

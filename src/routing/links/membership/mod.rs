@@ -20,7 +20,7 @@ pub(super) mod slots;
 mod views;
 
 use super::dials::{Dial, DialId, Dials, Origin, Presence};
-use super::link::{Dismissal, Link, LinkNews, LinkOrder, RouteSlot};
+use super::link::{Link, LinkCloseReason, LinkCommand, LinkEvent, RouteSlot};
 use crate::auth::ServerCredentials;
 use causes::Causes;
 use replicas::ReplicaLinks;
@@ -35,7 +35,7 @@ use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
-pub use causes::{Departure, DuplicateName, RouteFault};
+pub use causes::{Departure, DuplicateName, RouteFailure};
 pub use handshakes::{Introduction, Refusal};
 pub use views::MeshStatus;
 
@@ -63,7 +63,7 @@ pub struct Setup {
 /// An action for the driver to perform.
 #[derive(Debug)]
 pub enum Effect {
-    Order(Link, LinkOrder),
+    Order(Link, LinkCommand),
     Log(Record),
 }
 
@@ -150,10 +150,10 @@ impl Membership {
     }
 
     /// Sends lines to each remote, on one of its links.
-    pub fn tell_remotes(&mut self, lines: &[u8]) {
+    pub fn send_to_remotes(&mut self, lines: &[u8]) {
         let remotes = self.remotes.values().filter(|_| !lines.is_empty());
         let links = remotes.filter_map(|remote| remote.links.values().next());
-        let orders = links.map(|one| Effect::Order(one.link, LinkOrder::Send(lines.to_vec())));
+        let orders = links.map(|one| Effect::Order(one.link, LinkCommand::Send(lines.to_vec())));
         self.effects.extend(orders);
     }
 
@@ -175,12 +175,12 @@ impl Membership {
     }
 
     /// Handles an event that a shard reported for a link.
-    pub fn hear(&mut self, number: ClientNumber, news: LinkNews, now: Now) {
+    pub fn hear(&mut self, number: ClientNumber, news: LinkEvent, now: Now) {
         match news {
-            LinkNews::ReplicaLinkWanted(name, shards) => {
-                return self.want_replica_link(name, shards);
+            LinkEvent::ReplicaLinkWanted(name, shards) => {
+                return self.request_replica_link(name, shards);
             }
-            LinkNews::Ended { .. } => self.replica_links.forget(number),
+            LinkEvent::Ended { .. } => self.replica_links.forget(number),
             _ => {}
         }
         let found = self.remotes.iter_mut().find_map(|(server, remote)| {
@@ -192,8 +192,8 @@ impl Membership {
             return;
         };
         match news {
-            LinkNews::Refused { .. } | LinkNews::ReplicaLinkWanted(..) => {}
-            LinkNews::Ended { was_silent } => {
+            LinkEvent::Refused { .. } | LinkEvent::ReplicaLinkWanted(..) => {}
+            LinkEvent::Ended { was_silent } => {
                 remote.links.remove(&slot);
                 remote.was_silent |= was_silent;
                 if remote.links.is_empty() {
@@ -201,31 +201,31 @@ impl Membership {
                     // redial.
                     let is_leaving = remote.info.ldm;
                     let is_orderly = !remote.was_silent;
-                    self.causes.note_departure(remote, now);
+                    self.causes.record_departure(remote, now);
                     self.remotes.remove(&server);
                     let is_over = |origin| is_leaving || is_orderly && origin == Origin::Accepted;
                     self.dials.forget(&server, is_over);
                 }
             }
-            LinkNews::Synced => {
+            LinkEvent::Synced => {
                 remote
                     .links
                     .entry(slot)
                     .and_modify(|one| one.is_synced = true);
             }
-            LinkNews::Info(info) if !info.gateway.is_empty() => {}
-            LinkNews::Info(info) if !info.route_acc_add_reqid.is_empty() => {
-                self.hear_of_pin(&server, link, *info);
+            LinkEvent::Info(info) if !info.gateway.is_empty() => {}
+            LinkEvent::Info(info) if !info.route_acc_add_reqid.is_empty() => {
+                self.handle_pin_request(&server, link, *info);
             }
-            LinkNews::Info(info) if info.server_id == server => {
+            LinkEvent::Info(info) if info.server_id == server => {
                 remote.info.ldm |= info.ldm;
                 remote.info.leafnode_urls = info.leafnode_urls;
                 remote.info.gateway_url = info.gateway_url;
                 if let Some(asked) = info.trunkline_replica_link {
-                    self.hear_replica_request(server, asked, now);
+                    self.handle_replica_request(server, asked, now);
                 }
             }
-            LinkNews::Info(info) => {
+            LinkEvent::Info(info) => {
                 if !self.remotes.contains_key(&info.server_id) {
                     self.learn(&info, Origin::Gossip(info.gossip_mode), now);
                 }
@@ -283,7 +283,7 @@ impl Membership {
             let links = self.remotes.get(&server).map(|one| one.links.values());
             let has_dialled = |one: &Established| one.dial == Some(target.id);
             if links.into_iter().flatten().any(has_dialled) && !self.dials.is_configured(&server) {
-                self.dismiss(&server, Dismissal::Removed);
+                self.dismiss(&server, LinkCloseReason::Removed);
                 self.dials.forget(&server, |_| true);
             }
         }
@@ -293,15 +293,15 @@ impl Membership {
     fn tell_all(&mut self) {
         let line = self.own_info().line();
         let links = self.remotes.values().flat_map(|one| one.links.values());
-        let orders = links.map(|one| Effect::Order(one.link, LinkOrder::Send(line.clone())));
+        let orders = links.map(|one| Effect::Order(one.link, LinkCommand::Send(line.clone())));
         self.effects.extend(orders);
     }
 
     /// Closes all links of a remote.
-    fn dismiss(&mut self, server: &str, why: Dismissal) {
+    fn dismiss(&mut self, server: &str, why: LinkCloseReason) {
         let remote = self.remotes.remove(server);
         for one in remote.into_iter().flat_map(|one| one.links.into_values()) {
-            self.order(one.link, LinkOrder::Close(why));
+            self.order(one.link, LinkCommand::Close(why));
         }
     }
 
@@ -337,7 +337,7 @@ impl Membership {
         }
     }
 
-    fn order(&mut self, link: Link, order: LinkOrder) {
+    fn order(&mut self, link: Link, order: LinkCommand) {
         self.effects.push(Effect::Order(link, order));
     }
 

@@ -11,7 +11,7 @@
 
 use super::{Introduction, Membership, REPLACEABLE_AFTER, Refusal, Remote};
 use crate::auth::ServerCredentials;
-use crate::links::link::{Dismissal, Link, LinkOrder};
+use crate::links::link::{Link, LinkCloseReason, LinkCommand};
 use std::net::SocketAddr;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -23,7 +23,7 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
 /// The properties of a replica link, as established by its handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaLinkFacts {
+pub struct ReplicaLinkInfo {
     pub link: Link,
     pub address: SocketAddr,
     pub server_name: String,
@@ -116,7 +116,7 @@ impl Membership {
         met: Introduction,
         shards: [u8; 2],
         now: Now,
-    ) -> Result<ReplicaLinkFacts, Refusal> {
+    ) -> Result<ReplicaLinkInfo, Refusal> {
         let server_id = met.info.server_id;
         let remote = self.remotes.get(&server_id).ok_or(Refusal::Duplicate)?;
         if !self.has_shards(remote, shards) {
@@ -124,7 +124,7 @@ impl Membership {
             return Err(Refusal::Violation(text.to_owned()));
         }
         self.links_made += 1;
-        let facts = ReplicaLinkFacts {
+        let facts = ReplicaLinkInfo {
             link: Link {
                 number: ClientNumber(self.links_made),
                 shard: ShardId(shards[0]),
@@ -136,7 +136,7 @@ impl Membership {
             round_trip: met.round_trip,
         };
         let is_old = |one: &Open| one.server_id == server_id && one.shards == shards;
-        self.close_replica_links(Dismissal::Replaced, |_, one| is_old(one));
+        self.close_replica_links(LinkCloseReason::Replaced, |_, one| is_old(one));
         self.replica_links.open.push(Open {
             server_id,
             shards,
@@ -148,7 +148,7 @@ impl Membership {
     }
 
     /// Handles a shard's request for a link to a shard of the server whose name has this hash.
-    pub(super) fn want_replica_link(&mut self, name_hash: u64, [own, theirs]: [ShardId; 2]) {
+    pub(super) fn request_replica_link(&mut self, name_hash: u64, [own, theirs]: [ShardId; 2]) {
         let is_it = |remote: &&Remote| {
             let info = &remote.info;
             info.trunkline_shards > 0 && fnv_1a_64(info.server_name.as_bytes()) == name_hash
@@ -168,7 +168,7 @@ impl Membership {
                     trunkline_replica_link: Some(shards),
                     ..self.own_info()
                 };
-                self.order(first.link, LinkOrder::Send(request.line()));
+                self.order(first.link, LinkCommand::Send(request.line()));
             }
             Some(_) => self.dial_replica_link(server_id, shards),
             None => {}
@@ -177,7 +177,7 @@ impl Membership {
 
     /// Handles a remote's request that this server dial. If a link already exists and is not
     /// recent, the remote has lost it.
-    pub(super) fn hear_replica_request(&mut self, server_id: String, asked: [u8; 2], now: Now) {
+    pub(super) fn handle_replica_request(&mut self, server_id: String, asked: [u8; 2], now: Now) {
         let shards = [asked[1], asked[0]];
         let known = self.replica_links.between(&server_id, shards);
         if known.is_none_or(|one| now.since(one.since) >= REPLACEABLE_AFTER) {
@@ -217,21 +217,25 @@ impl Membership {
 
     /// Closes the replica links to servers that no longer have a route.
     pub(super) fn close_orphaned_replica_links(&mut self) {
-        self.close_replica_links(Dismissal::Removed, |has_route, _| !has_route);
+        self.close_replica_links(LinkCloseReason::Removed, |has_route, _| !has_route);
     }
 
-    pub(super) fn lock_out_replica_links(&mut self, shown: &ServerCredentials, why: Dismissal) {
+    pub(super) fn lock_out_replica_links(
+        &mut self,
+        shown: &ServerCredentials,
+        why: LinkCloseReason,
+    ) {
         self.close_replica_links(why, |_, one| one.credentials == *shown);
     }
 
     /// Closes the links selected by `is_over`, which also receives whether the link's server has a
     /// route.
-    fn close_replica_links(&mut self, why: Dismissal, is_over: impl Fn(bool, &Open) -> bool) {
+    fn close_replica_links(&mut self, why: LinkCloseReason, is_over: impl Fn(bool, &Open) -> bool) {
         let remotes = &self.remotes;
         let is_over = |one: &mut Open| is_over(remotes.contains_key(&one.server_id), one);
         let over = self.replica_links.open.extract_if(.., is_over);
         for one in over.collect::<Vec<_>>() {
-            self.order(one.link, LinkOrder::Close(why));
+            self.order(one.link, LinkCommand::Close(why));
         }
     }
 }

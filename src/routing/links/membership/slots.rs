@@ -10,7 +10,7 @@
 
 use super::{Membership, Refusal};
 use crate::links::dials::State;
-use crate::links::link::{Dismissal, Link, LinkOrder, RouteSlot, Share, pool_index};
+use crate::links::link::{Link, LinkCloseReason, LinkCommand, RouteSlot, Share, pool_index};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::go_text::go_quote;
@@ -128,13 +128,13 @@ impl Membership {
         let with_pools = remotes.filter(|remote| remote.info.route_pool_size > 0 && pool_size > 0);
         let links = with_pools.filter_map(|remote| remote.links.values().next());
         for link in links.map(|one| one.link).collect::<Vec<_>>() {
-            self.order(link, LinkOrder::Send(request.line()));
+            self.order(link, LinkCommand::Send(request.line()));
         }
     }
 
     /// Handles a remote's request to pin an account. An empty account name acknowledges this
     /// server's own request.
-    pub(super) fn hear_of_pin(&mut self, server: &str, link: Link, info: RouteInfo) {
+    pub(super) fn handle_pin_request(&mut self, server: &str, link: Link, info: RouteInfo) {
         let account = info.route_account;
         if account.is_empty() {
             return self.rearrange(server, false);
@@ -149,7 +149,7 @@ impl Membership {
             route_acc_add_reqid: info.route_acc_add_reqid,
             ..RouteInfo::default()
         };
-        self.order(link, LinkOrder::Send(consent.line()));
+        self.order(link, LinkCommand::Send(consent.line()));
         if !self.pins.all.contains(&account) {
             self.pins.adopted.insert(account);
             self.pins.update(&self.setup.pinned);
@@ -202,7 +202,7 @@ impl Membership {
         };
         for (slot, one) in std::mem::take(&mut remote.links) {
             if is_outdated(&slot) {
-                self.order(one.link, LinkOrder::Close(Dismissal::Removed))
+                self.order(one.link, LinkCommand::Close(LinkCloseReason::Removed))
             } else {
                 _ = remote.links.insert(slot, one);
             }

@@ -1,6 +1,6 @@
 //! Views of the cluster for clients, gateways and monitoring. *Control path.*
 
-use super::{Departure, DuplicateName, Membership, Remote, RouteFault, URL_BYTES_MAX, URLS_MAX};
+use super::{Departure, DuplicateName, Membership, Remote, RouteFailure, URL_BYTES_MAX, URLS_MAX};
 use crate::links::dials::{Origin, Target};
 use crate::links::gateways::Neighbours;
 use crate::links::retries::DialStatus;
@@ -22,7 +22,7 @@ pub struct MeshStatus {
     /// Configured routes that reach no server, as `host:port`.
     pub unreachable: Vec<String>,
     /// The same routes, with their reasons.
-    pub route_faults: Vec<RouteFault>,
+    pub route_faults: Vec<RouteFailure>,
     /// The servers that left and have not returned, oldest first.
     pub departures: Vec<Departure>,
     pub duplicate_names: Vec<DuplicateName>,

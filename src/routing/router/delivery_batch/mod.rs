@@ -116,13 +116,13 @@ impl Router {
             }
             _ => Destination::General,
         };
-        self.if_short(destination)
+        self.if_fast_path(destination)
     }
 
     /// Returns `destination` if it is eligible for the fast path, or `General` if the recipient
     /// needs more than a plain write.
     #[inline]
-    fn if_short(&self, destination: Destination) -> Destination {
+    fn if_fast_path(&self, destination: Destination) -> Destination {
         let is_observed = |slot| (self.observed.as_ref()).is_some_and(|all| all.observes(slot));
         let is_short = match destination {
             Destination::Client(slot, id) => !self.interest.is_limited(id) && !is_observed(slot),
@@ -198,7 +198,7 @@ impl DeliveryBatch {
             {
                 Some(recipients) => {
                     let destination = Destination::to(recipients);
-                    router.if_short(destination)
+                    router.if_fast_path(destination)
                 }
                 None if is_alike => Destination::General,
                 None => Destination::Unknown,

@@ -171,7 +171,8 @@ impl Server {
                 echo: true,
                 memo: &mut memo,
             };
-            results.push(router.publish_unasked(publisher, message, shown) == Published::Delivered);
+            results
+                .push(router.publish_for_stream(publisher, message, shown) == Published::Delivered);
         }
         results
     }
@@ -188,7 +189,7 @@ impl Server {
                 for item in parcel.items() {
                     let (shown, carried) = match item {
                         Item::InterestUpdate(wants) => {
-                            router.peer_wants(peer, &wants);
+                            router.apply_peer_update(peer, &wants);
                             continue;
                         }
                         Item::Messages(carried) => (None, carried),

@@ -26,7 +26,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::Message;
-use trunkline_protocols::protocol::route::delivery::is_direct_answer;
+use trunkline_protocols::protocol::route::delivery::is_direct_get_response;
 
 pub use request_log::{LostRequest, RequestKind};
 
@@ -40,13 +40,13 @@ const PAGES_ASSURED: usize = 8;
 /// Maximum number of pending direct gets without a replica. Further ones get no response until
 /// these have been handled.
 const UNSERVED_MAX: usize = 1024;
-const LOST_A_SLICE: usize = 256;
+const LOST_PER_SLICE: usize = 256;
 const CONGESTION_PAUSE: Duration = Duration::from_millis(2);
 
 /// The stream requests recently sent on a shard's links.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
-    all: Vec<OfLink>,
+    all: Vec<LinkRequests>,
     /// The page limit of each request log.
     pages_max: usize,
     /// The open links whose servers are considered down.
@@ -58,7 +58,7 @@ pub(super) struct OpenRequests {
 
 /// The requests sent on one link.
 #[derive(Debug)]
-pub(super) struct OfLink {
+pub(super) struct LinkRequests {
     /// `None` once the link has closed.
     link: Option<Slot>,
     request_log: RequestLog,
@@ -93,7 +93,7 @@ impl OpenRequests {
 
     #[cold]
     fn begin(&mut self, link: Slot, account: AccountId, now: Now) -> usize {
-        self.all.push(OfLink {
+        self.all.push(LinkRequests {
             link: Some(link),
             request_log: RequestLog::default(),
             account,
@@ -127,14 +127,14 @@ impl OpenRequests {
 
     /// Removes the requests of a link that migrates to another shard, where their responses will
     /// arrive.
-    pub(super) fn take_link(&mut self, link: Slot) -> Option<OfLink> {
+    pub(super) fn take_link(&mut self, link: Slot) -> Option<LinkRequests> {
         let own = self.all.swap_remove(self.place_of(link)?);
         self.share_pages();
         Some(own)
     }
 
     /// Adopts the requests of a link that migrated from another shard.
-    pub(super) fn put_link(&mut self, link: Slot, mut own: OfLink) {
+    pub(super) fn put_link(&mut self, link: Slot, mut own: LinkRequests) {
         own.link = Some(link);
         self.look_by(own.lost_at.min(own.asked_at.after(KEPT_FOR)));
         self.all.push(own);
@@ -246,7 +246,7 @@ impl<W: Watch> Delivering<'_, W> {
 impl Router {
     /// Logs `count` equal messages received on a link, if they may be responses from a stream.
     #[inline(never)]
-    pub fn note_answers(
+    pub fn record_responses(
         &mut self,
         (link, account): (Slot, AccountId),
         message: &Message<'_>,
@@ -294,7 +294,7 @@ impl Router {
             awaited.look_at = Some(now.after(CONGESTION_PAUSE));
             return Vec::new();
         }
-        let ends_at = |it: &OfLink| it.lost_at.min(it.asked_at.after(KEPT_FOR));
+        let ends_at = |it: &LinkRequests| it.lost_at.min(it.asked_at.after(KEPT_FOR));
         for own in awaited.all.extract_if(.., |it| ends_at(it) <= now) {
             if own.lost_at <= now {
                 awaited.matchings.push_back(Matching::new(own.request_log));
@@ -303,7 +303,7 @@ impl Router {
         awaited.share_pages();
         let mut lost = std::mem::take(&mut awaited.unserved);
         if let Some(matching) = awaited.matchings.front_mut() {
-            lost.extend(matching.go_on(LOST_A_SLICE, now));
+            lost.extend(matching.go_on(LOST_PER_SLICE, now));
             self.interest.budget.charge(PAGE_ENTRIES * price::OPERATION);
             if matching.is_done() {
                 awaited.matchings.pop_front();
@@ -319,7 +319,7 @@ impl Router {
 }
 
 impl Links {
-    /// Whether [`Router::note_answers`] has something to do.
+    /// Whether [`Router::record_responses`] has something to do.
     #[inline]
     pub fn awaits_answers(&self) -> bool {
         !self.awaited.all.is_empty()
@@ -348,7 +348,7 @@ fn may_be_answer(message: &Message<'_>, gets: Gets) -> bool {
         || match gets {
             Gets::None => false,
             Gets::WithHeaders => {
-                message.header_len.is_some() && is_direct_answer(message.headers())
+                message.header_len.is_some() && is_direct_get_response(message.headers())
             }
             Gets::Bare => true,
         }

@@ -25,7 +25,7 @@ use trunkline_protocols::protocol::message::Message;
 /// How long an orphaned request waits for a listener. Most never get one, because they were not for
 /// a stream.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const WAITING_BYTES_MAX: usize = 512 << 10;
 /// Extra bytes charged per subject, which bounds the work of one poll.
 const SUBJECT_BYTES: usize = 1 << 10;
@@ -72,7 +72,7 @@ impl WaitingOrphans {
         last.replies.push(reply.into());
         last.bytes += bytes;
         self.bytes += bytes;
-        self.look_at = self.look_at.or_else(|| Some(now.after(LOOK_EVERY)));
+        self.look_at = self.look_at.or_else(|| Some(now.after(POLL_INTERVAL)));
     }
 }
 
@@ -163,7 +163,7 @@ impl Router {
             } else if self.now < waiting.until {
                 self.orphans.bytes += waiting.bytes;
                 self.orphans.all.push(waiting);
-                self.orphans.look_at = Some(self.now.after(LOOK_EVERY));
+                self.orphans.look_at = Some(self.now.after(POLL_INTERVAL));
             }
         }
     }

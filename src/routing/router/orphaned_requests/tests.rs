@@ -42,7 +42,7 @@ fn with_orphans(count: usize) -> Router {
     let mut to = routers.next().unwrap();
     to.links.add(route());
     let layer = Layer::own(AccountId::GLOBAL);
-    from.peer_wants(ShardId(1), &InterestUpdate::new(layer, b"S.a", b"", 1));
+    from.apply_peer_update(ShardId(1), &InterestUpdate::new(layer, b"S.a", b"", 1));
     for _ in 0..count {
         let slot = CLIENT;
         let mut tail = Vec::new();
@@ -100,7 +100,7 @@ fn orphans_reach_a_listener_that_becomes_known_after_them() {
     listen(&mut router, "other.*");
     assert_eq!(wait(&mut router, WAIT_MAX / 4), 0);
     listen(&mut router, "S.*");
-    assert_eq!(wait(&mut router, LOOK_EVERY), 3);
+    assert_eq!(wait(&mut router, POLL_INTERVAL), 3);
     assert_eq!((router.orphans_due_at(), router.orphans.bytes), (None, 0));
 }
 
@@ -125,5 +125,5 @@ fn waiting_orphans_stay_within_their_limit() {
     let kept = router.orphans.all[0].replies.len();
     assert!((count / 2..count).contains(&kept), "{kept}");
     listen(&mut router, "S.*");
-    assert_eq!(wait(&mut router, LOOK_EVERY), kept as u64);
+    assert_eq!(wait(&mut router, POLL_INTERVAL), kept as u64);
 }

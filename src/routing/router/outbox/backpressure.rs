@@ -15,7 +15,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{
-    FEEDERS_MAX, PAUSE, PAUSE_EARNED_BY_BYTES, STALL_BYTES_A_MILLI, STALL_MILLIS_MAX,
+    PAUSE, PAUSE_EARNED_BY_BYTES, PAUSED_PUBLISHERS_MAX, STALL_BYTES_PER_MILLI, STALL_MILLIS_MAX,
 };
 
 /// A connection that has accepted no bytes for this long is stuck.
@@ -59,7 +59,7 @@ impl Outboxes {
         };
         outbox.paused_at = Some((began, outbox.traffic.bytes));
         self.pauses.push_back((publisher, pause));
-        if outbox.feeders.len() < FEEDERS_MAX && !outbox.feeders.contains(&publisher) {
+        if outbox.feeders.len() < PAUSED_PUBLISHERS_MAX && !outbox.feeders.contains(&publisher) {
             outbox.feeders.push(publisher);
         }
     }
@@ -73,7 +73,7 @@ impl Outbox {
             .paused_at
             .filter(|(at, _)| now.since(*at) < STUCK_AFTER);
         let added = recent.map_or(0, |(_, bytes)| self.traffic.bytes.saturating_sub(bytes));
-        match u8::try_from(added / STALL_BYTES_A_MILLI) {
+        match u8::try_from(added / STALL_BYTES_PER_MILLI) {
             Ok(0 | 1) => Pause::Short,
             millis => Pause::Stall(millis.unwrap_or(u8::MAX).min(STALL_MILLIS_MAX)),
         }

@@ -31,7 +31,7 @@ impl Outboxes {
     }
 
     /// Splits the next batch into batches of the usual size, if a large message has made it long.
-    pub fn cut_next(&mut self, slot: Slot) {
+    pub fn split_next_batch(&mut self, slot: Slot) {
         let outbox = &mut self.boxes[slot.index()];
         if outbox.next_batch().len() <= 2 * BATCH_BYTES {
             return;

@@ -5,7 +5,7 @@ use super::{Delivered, Outbox, Outboxes, Waiting};
 use bytes::Bytes;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_START_BYTES, OUTBOX_FLUSH_BYTES, SHARED_TAIL_BYTES};
-use trunkline_protocols::protocol::message::{COPIED_BEYOND_MAX, Message, UniformBatch};
+use trunkline_protocols::protocol::message::{COPY_OVERRUN_BYTES_MAX, Message, UniformBatch};
 
 impl Outboxes {
     /// Appends something other than a delivery.
@@ -123,7 +123,7 @@ impl Outboxes {
         loop {
             outbox.room(&mut self.spare, &mut self.pressure);
             let count = outbox.open.room_for(each).min(left.count);
-            outbox.open.reserve(each * count + COPIED_BEYOND_MAX);
+            outbox.open.reserve(each * count + COPY_OVERRUN_BYTES_MAX);
             let copied = outbox.open.copied();
             if let Some(text) = rendered {
                 let start = each * (uniform.count - left.count);

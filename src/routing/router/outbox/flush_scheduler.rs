@@ -21,7 +21,7 @@ use crate::lanes::{Pause, Sender};
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;
-use trunkline_base::limits::SEND_HELPING_BYTES;
+use trunkline_base::limits::SEND_QUANTUM_BYTES;
 
 /// Maximum excused bytes per outbox: twice what a lane holds of the largest usual messages. The
 /// outboxes share this memory.
@@ -98,7 +98,7 @@ impl SendQueue {
         let next = (self.bytes_left > 0).then(|| self.slots.pop_front())?;
         if self.served != next || self.helping_left == 0 {
             self.served = next;
-            self.helping_left = SEND_HELPING_BYTES;
+            self.helping_left = SEND_QUANTUM_BYTES;
         }
         next
     }
@@ -283,7 +283,7 @@ mod tests {
     fn a_helping_of_small_batches_is_as_large_as_one_of_large_batches() {
         let mut outboxes = filled();
         turn(&mut outboxes);
-        let batches = SEND_HELPING_BYTES / BATCH_BYTES;
+        let batches = SEND_QUANTUM_BYTES / BATCH_BYTES;
         for _ in 0..=batches {
             deliver(&mut outboxes, 5, BATCH_BYTES);
         }

@@ -30,7 +30,7 @@ const ENTRIES_MAX: usize = 100_000;
 /// The cost of adding one message to a lossy backlog, in budget steps.
 const ENTRY_STEPS: usize = 2 * price::LOOK_UP;
 
-pub(super) type Shelves = BTreeMap<Slot, LossyBacklog>;
+pub(super) type LossyBacklogs = BTreeMap<Slot, LossyBacklog>;
 
 #[derive(Debug, Default)]
 pub(super) struct LossyBacklog {
@@ -167,8 +167,9 @@ impl LossyBacklog {
             let body = message.map_or(0, |message| message.size + b"\r\n".len());
             let (bytes, behind) = rest.split_at(feed + 1 + body);
             let is_replaceable = self.policy == SlowPolicy::KeepLast;
-            let news =
-                message.filter(|message| is_replaceable && is_news(message, &bytes[feed + 1..]));
+            let news = message.filter(|message| {
+                is_replaceable && is_replaceable_message(message, &bytes[feed + 1..])
+            });
             let key = news.map(|message| [message.subject, b" ", message.sid].concat().into());
             self.push(Entry {
                 bytes: bytes.into(),
@@ -249,7 +250,7 @@ impl LossyBacklog {
 /// Whether a later message with the same subject supersedes this one. That is not so for a request,
 /// a JetStream delivery, or one part of a multi-part response, whose parts share a subject. If a
 /// client uses a custom inbox prefix, the headers identify a status or a batched direct get.
-fn is_news(message: &Line<'_>, body: &[u8]) -> bool {
+fn is_replaceable_message(message: &Line<'_>, body: &[u8]) -> bool {
     let block = &body[..message.header_len];
     message.reply.is_empty()
         && !message.subject.starts_with(INBOX_PREFIX)

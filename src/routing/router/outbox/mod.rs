@@ -32,7 +32,7 @@ mod tests;
 use super::send_batch::SendBatch;
 use crate::lanes::{Pause, Sender};
 use flush_scheduler::SendQueue;
-use lossy_backlog::Shelves;
+use lossy_backlog::LossyBacklogs;
 use memory_limit::MemoryLimit;
 use move_gate::Gate;
 use mqtt_windows::Windows;
@@ -47,8 +47,8 @@ use zero_copy::ZeroCopy;
 pub(super) use enqueue_in_place::Lengths;
 pub use lossy_backlog::BacklogEntry;
 pub use memory_limit::BacklogLimits;
+pub(super) use move_gate::GateVerdict;
 pub use move_gate::MovedOutbox;
-pub(super) use move_gate::Passage;
 pub use sink::{Feeders, SinkBatch, SinkGate, SinkMessage, SinkParts, StreamTicket};
 pub(super) use sink::{Incoming, sink_key};
 pub use slow_consumer_report::BacklogSource;
@@ -80,7 +80,7 @@ pub struct Outboxes {
     pressure: MemoryLimit,
     sinks: Sinks,
     windows: Windows,
-    lossy_backlogs: Shelves,
+    lossy_backlogs: LossyBacklogs,
 }
 
 /// The slots whose outboxes need attention.
@@ -165,7 +165,7 @@ impl Outboxes {
             pressure: MemoryLimit::default(),
             sinks: Sinks::default(),
             windows: Windows::default(),
-            lossy_backlogs: Shelves::new(),
+            lossy_backlogs: LossyBacklogs::new(),
         }
     }
 

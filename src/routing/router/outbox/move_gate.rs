@@ -19,7 +19,7 @@ pub(super) struct Gate {
     id: ConnectionId,
     lets_in: ShardSet,
     /// The verdict for messages from shards that are not in `lets_in`.
-    otherwise: Passage,
+    otherwise: GateVerdict,
 }
 
 /// An outbox, or a part of it, in transit to another shard.
@@ -28,7 +28,7 @@ pub struct MovedOutbox(Outbox);
 
 /// A gate's verdict on a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::router) enum Passage {
+pub(in crate::router) enum GateVerdict {
     /// The connection is about to be closed.
     None,
     /// The connection gets the message from the shard that it left.
@@ -58,7 +58,7 @@ impl Outboxes {
         self.gates.push(Gate {
             id,
             lets_in: all,
-            otherwise: Passage::NewShard(to),
+            otherwise: GateVerdict::NewShard(to),
         });
         MovedOutbox(Outbox {
             dialect: outbox.dialect,
@@ -84,7 +84,7 @@ impl Outboxes {
         self.gates.push(Gate {
             id,
             lets_in,
-            otherwise: Passage::OldShard,
+            otherwise: GateVerdict::OldShard,
         });
     }
 
@@ -153,7 +153,7 @@ impl Outboxes {
         slot: Slot,
         act: impl FnOnce(&mut Outboxes) -> T,
     ) -> T {
-        let is_gated = !self.gates.is_empty() && self.passage(slot) == Passage::Here;
+        let is_gated = !self.gates.is_empty() && self.passage(slot) == GateVerdict::Here;
         if is_gated {
             self.open_gate(slot);
         }
@@ -166,12 +166,12 @@ impl Outboxes {
 
     /// The gate's verdict on a message that the outbox did not accept.
     #[cold]
-    pub(in crate::router) fn passage(&self, slot: Slot) -> Passage {
+    pub(in crate::router) fn passage(&self, slot: Slot) -> GateVerdict {
         match self.gates.iter().find(|gate| gate.id.slot == slot) {
-            None => Passage::None,
+            None => GateVerdict::None,
             Some(gate) if !gate.lets_in.contains(self.source) => gate.otherwise,
-            Some(_) if self.has_room_behind_gate(slot) => Passage::Here,
-            Some(_) => Passage::None,
+            Some(_) if self.has_room_behind_gate(slot) => GateVerdict::Here,
+            Some(_) => GateVerdict::None,
         }
     }
 
@@ -263,11 +263,11 @@ mod tests {
                 outboxes.passage(ID.slot)
             })
         };
-        let before = [Passage::Here, Passage::OldShard];
+        let before = [GateVerdict::Here, GateVerdict::OldShard];
         assert_eq!(passages(&mut old, &mut new, 0), before);
         assert!(!old.keep_out(ID, ShardId(0)));
         assert!(old.keep_out(ID, ShardId(1)), "it has everything");
-        let after = [Passage::NewShard(ShardId(1)), Passage::Here];
+        let after = [GateVerdict::NewShard(ShardId(1)), GateVerdict::Here];
         assert_eq!(passages(&mut old, &mut new, 1), after);
     }
 

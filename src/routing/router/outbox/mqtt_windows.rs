@@ -70,7 +70,7 @@ impl Outboxes {
         self.boxes[slot.index()].traffic.count(size);
     }
 
-    /// [`Window::take_live`] explains `is_own` and `lacks_copy`.
+    /// [`Window::push_live`] explains `is_own` and `lacks_copy`.
     #[inline]
     pub(in crate::router) fn deliver_to_window(
         &mut self,
@@ -80,7 +80,7 @@ impl Outboxes {
         lacks_copy: impl FnOnce() -> bool,
     ) -> (Delivered, Taken) {
         let take = |window: &mut Window, scratch: &mut _, into: &mut _| {
-            window.take_live(delivery, is_own, lacks_copy, scratch, into)
+            window.push_live(delivery, is_own, lacks_copy, scratch, into)
         };
         let Some(taken) = self.with_window(slot, take) else {
             return (Delivered::No, Taken::Skipped);

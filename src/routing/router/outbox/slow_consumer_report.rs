@@ -22,8 +22,9 @@ use trunkline_protocols::protocol::dialect::Dialect;
 const BATCHES_MAX: usize = 64;
 /// Maximum number of messages sampled per batch.
 const MESSAGES_MAX: usize = 64;
-/// A subject is reported if it has at least `1 / SUBJECTS_ALIKE` of its subscription's bytes.
-const SUBJECTS_ALIKE: usize = 10;
+/// A subject is reported if it has at least `1 / DOMINANT_SUBJECT_DIVISOR` of its subscription's
+/// bytes.
+const DOMINANT_SUBJECT_DIVISOR: usize = 10;
 
 /// The messages that dominate a backlog.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,7 +66,7 @@ impl Outboxes {
         let subjects = sums.iter().filter(|(sort, _)| &*sort.sid == sid);
         let (sort, bytes) = subjects.max_by_key(|(sort, bytes)| (**bytes, Reverse(*sort)))?;
         let percent = |part: usize| u8::try_from(part * 100 / whole).unwrap_or(100);
-        let stands_out = bytes * SUBJECTS_ALIKE >= of_all;
+        let stands_out = bytes * DOMINANT_SUBJECT_DIVISOR >= of_all;
         Some(BacklogSource {
             subject: stands_out.then(|| sort.subject.clone()),
             sid: sid.into(),

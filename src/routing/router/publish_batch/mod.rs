@@ -20,7 +20,7 @@ use super::{OpenLink, Origin, Publisher, Router, Traffic};
 use crate::interest::{
     Branch, Memo, Recipients, RemoteStream, Scope, SubscriptionId, is_for_publish_batch,
 };
-use crate::lanes::{CarriedPublishBatch, Routing};
+use crate::lanes::{ForwardedPublishBatch, Routing};
 use trunkline_base::budget::{Budget, price};
 use trunkline_base::bytes::same;
 use trunkline_base::ids::{ShardSet, Slot};
@@ -30,7 +30,7 @@ use trunkline_protocols::protocol::publish_batch::{PublishBatch, PublishBatchRea
 const MESSAGES_MAX: usize = 512;
 /// Minimum batch length that pays off. A shorter batch costs about as much as routing its messages
 /// individually.
-const WORTH_IT_FROM: usize = 4;
+const BATCH_MESSAGES_MIN: usize = 4;
 /// The initial number of messages routed individually after a batch that was too short. It doubles
 /// on each repeat, up to `SKIPPED_MAX`.
 const SKIPPED_MIN: usize = 8;
@@ -47,12 +47,12 @@ pub struct PublishBatchTaken {
 /// Backoff that decides where in a buffer to attempt a batch, so that failed attempts cost other
 /// traffic little.
 #[derive(Debug, Default)]
-pub struct PublishBatchTries {
+pub struct PublishBatchBackoff {
     from: usize,
     skipped: usize,
 }
 
-impl PublishBatchTries {
+impl PublishBatchBackoff {
     /// Whether to attempt a batch at offset `at` of a buffer of `all` bytes, with messages of `len`
     /// bytes.
     #[inline(always)]
@@ -63,7 +63,7 @@ impl PublishBatchTries {
     ) -> bool {
         let subject = uniform.first.subject;
         (uniform.first.reply_len > 0 || subject.first() == Some(&b'$'))
-            && all - at >= WORTH_IT_FROM * len
+            && all - at >= BATCH_MESSAGES_MIN * len
             && at >= self.from
             && uniform.count == 1
             && is_for_publish_batch(subject)
@@ -79,7 +79,7 @@ impl PublishBatchTries {
     /// The number of messages to route individually after a batch of `count`.
     #[inline]
     pub fn to_skip(&mut self, count: usize) -> usize {
-        self.skipped = if count < WORTH_IT_FROM {
+        self.skipped = if count < BATCH_MESSAGES_MIN {
             (self.skipped * 2).clamp(SKIPPED_MIN, SKIPPED_MAX)
         } else {
             0
@@ -157,7 +157,7 @@ impl Router {
         }
         if sender.origin() == Origin::Link && self.links.awaits_answers() {
             for message in batch.messages() {
-                self.note_answers((sender.slot(), scope.account()), &message, 1);
+                self.record_responses((sender.slot(), scope.account()), &message, 1);
             }
         }
         places.clear();
@@ -169,7 +169,7 @@ impl Router {
     /// Returns their number, which may be 0.
     pub fn receive_publish_batch(
         &mut self,
-        carried: &CarriedPublishBatch<'_>,
+        carried: &ForwardedPublishBatch<'_>,
         memo: &mut Memo,
     ) -> usize {
         let batch = carried.batch;

@@ -35,7 +35,7 @@ impl Router {
         let Recipients::Many(fanout) = known.answer.recipients() else {
             unreachable!("no interest changes during a batch");
         };
-        let each = fanout.price_here(0);
+        let each = fanout.local_cost(0);
         known.budget.charge(each * batch.places.len());
         let mut watch = Unwatched;
         let mut delivering = delivering!(

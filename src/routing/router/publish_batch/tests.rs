@@ -19,7 +19,7 @@ use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::predefined;
 use trunkline_protocols::protocol::parser::{Limits, LineMemo, next_publish};
-use trunkline_protocols::protocol::publish_batch::OfClient;
+use trunkline_protocols::protocol::publish_batch::ClientVerbs;
 
 const CLIENT: Slot = Slot(0);
 const SINK: Slot = Slot(1);
@@ -140,7 +140,7 @@ impl Server {
                 memo,
             };
             router.grant(Budget::of(steps));
-            let reader = PublishBatchReader::new(bytes, OfClient, LIMITS);
+            let reader = PublishBatchReader::new(bytes, ClientVerbs, LIMITS);
             let mut first = memo;
             let admits =
                 |one: &Message<'_>, _: &mut Budget| self.takes_publish_batches && one.size() != 7;
@@ -196,7 +196,7 @@ impl Server {
 fn take_in(router: &mut Router, from: ShardId, item: Item<'_>, steps: u32) {
     let mut memo = Memo::default();
     match item {
-        Item::InterestUpdate(wants) => router.peer_wants(from, &wants),
+        Item::InterestUpdate(wants) => router.apply_peer_update(from, &wants),
         Item::Messages(carried) => _ = router.receive(&carried, &mut memo),
         Item::PublishBatch(mut rest) => {
             while let Some(first) = rest.singly().next() {
@@ -245,7 +245,7 @@ fn a_publish_batch_has_the_effects_of_its_messages() {
             server
                 .routers
                 .iter_mut()
-                .for_each(link_preparation::do_without_names);
+                .for_each(link_preparation::use_hashed_patterns);
             for key in 0..4 {
                 let shard = rng.below(2);
                 let slot = [SINK, SINK, CLIENT][rng.below(3) as usize];

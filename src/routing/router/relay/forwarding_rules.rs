@@ -3,7 +3,7 @@
 
 use super::{ApiTurn, Links, OpenLink, imports_copy};
 use crate::account::Accounts;
-use crate::interest::{Audience, LinkPlace};
+use crate::interest::{Audience, LinkLocation};
 use crate::lanes::{Origin, Routing};
 use crate::links::{Family, LinkKind};
 use crate::router::delivery::{Copy, Delivering};
@@ -36,7 +36,7 @@ impl Links {
         let link = if shard == self.shard {
             self.get(slot)
         } else {
-            self.directory.get(LinkPlace { shard, slot })
+            self.directory.get(LinkLocation { shard, slot })
         };
         let link = link.filter(|link| link.id == id)?;
         let is_as_client = routing.scope.audience() == Audience::SERVED
@@ -175,7 +175,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let border = link.terms.border.as_ref();
         if border.is_some_and(|border| border.carries(SystemApi::Asks, first.subject)) {
-            return self.ask_hub(copy, slot, &names.collect::<Vec<_>>());
+            return self.forward_to_hub(copy, slot, &names.collect::<Vec<_>>());
         }
         let of_reply = self.links.mark_for(link, copy, self.outboxes);
         let of_subject = self.links.reply_route(link, account, first.subject);

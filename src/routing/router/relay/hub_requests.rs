@@ -60,7 +60,7 @@ impl Links {
 impl<W: Watch> Delivering<'_, W> {
     /// Writes requests to the system account's link. Returns whether any was sent.
     #[cold]
-    pub(super) fn ask_hub(&mut self, copy: &Copy<'_>, slot: Slot, names: &[&[u8]]) -> bool {
+    pub(super) fn forward_to_hub(&mut self, copy: &Copy<'_>, slot: Slot, names: &[&[u8]]) -> bool {
         let audience = copy.routing.scope.audience();
         let may_name_account = audience == Audience::SERVED || audience.is_of_peer();
         let mut is_sent = false;

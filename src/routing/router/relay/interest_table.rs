@@ -27,11 +27,11 @@ const LEAFS: [Source; 3] = [Source::RoutedSpoke, Source::Spoke, Source::Hub];
 #[derive(Debug, Default)]
 pub(super) struct InterestTable {
     inner: BTreeMap<Box<[u8]>, [u64; INNER.len()]>,
-    leafs: BTreeMap<Box<[u8]>, OfLeafs>,
+    leafs: BTreeMap<Box<[u8]>, LeafWeights>,
 }
 
 #[derive(Debug, Default)]
-struct OfLeafs {
+struct LeafWeights {
     sums: [u64; LEAFS.len()],
     /// Sorted by origin.
     origins: Vec<(Arc<[u8]>, [u64; LEAFS.len()])>,
@@ -39,7 +39,7 @@ struct OfLeafs {
 
 /// The properties of a link that determine which interest it receives.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Listener<'a> {
+pub(super) struct InterestRecipient<'a> {
     pub(super) kind: LinkKind,
     pub(super) origin: &'a [u8],
     pub(super) is_isolated: bool,
@@ -83,10 +83,11 @@ fn place_of(source: Source) -> usize {
     found(&INNER).or_else(|| found(&LEAFS)).unwrap_or(0)
 }
 
-impl Listener<'_> {
+impl InterestRecipient<'_> {
     fn hears(self, name: &[u8], source: Source) -> bool {
         let finds_loops = self.kind.is_leaf() && name.starts_with(LOOP_PREFIX);
-        (self.kind.is_told_of(source) || finds_loops) && !(self.is_isolated && source.is_leaf())
+        (self.kind.receives_interest_from(source) || finds_loops)
+            && !(self.is_isolated && source.is_leaf())
     }
 
     /// Whether a change affects this link's weight.
@@ -96,7 +97,7 @@ impl Listener<'_> {
     }
 }
 
-impl OfLeafs {
+impl LeafWeights {
     fn find(&self, origin: &[u8]) -> Result<usize, usize> {
         self.origins
             .binary_search_by(|(own, _)| (**own).cmp(origin))
@@ -163,7 +164,7 @@ impl InterestTable {
     }
 
     /// The number of subscriptions to `name` that are announced on a link.
-    pub(super) fn weight(&self, name: &[u8], listener: Listener<'_>) -> u64 {
+    pub(super) fn weight(&self, name: &[u8], listener: InterestRecipient<'_>) -> u64 {
         let heard = |sources: &[Source], sums: &[u64]| -> u64 {
             let both = sources.iter().zip(sums);
             let heard = both.filter(|(source, _)| listener.hears(name, **source));
@@ -196,7 +197,11 @@ impl InterestTable {
     }
 
     /// The next name in a link's listing. A name may be returned twice.
-    pub(super) fn next(&self, cursor: &mut TableCursor, listener: Listener<'_>) -> Option<&[u8]> {
+    pub(super) fn next(
+        &self,
+        cursor: &mut TableCursor,
+        listener: InterestRecipient<'_>,
+    ) -> Option<&[u8]> {
         fn after<'b, T>(all: &'b BTreeMap<Box<[u8]>, T>, last: &[u8]) -> Option<&'b [u8]> {
             let mut later = all.range::<[u8], _>((Bound::Excluded(last), Bound::Unbounded));
             later.next().map(|(name, _)| &**name)
@@ -225,13 +230,13 @@ mod tests {
     const NAMES: [&[u8]; 3] = [b"a", b"b", b"$LDS.x"];
     const ORIGINS: [&[u8]; 3] = [b"x", b"y", b"z"];
 
-    fn listeners() -> impl Iterator<Item = Listener<'static>> {
+    fn listeners() -> impl Iterator<Item = InterestRecipient<'static>> {
         let leafs = ORIGINS.into_iter().flat_map(|origin| {
             let both = |kind| [(kind, origin, false), (kind, origin, true)];
             [both(LinkKind::Spoke), both(LinkKind::Hub)].concat()
         });
         let all = leafs.chain([(LinkKind::GatewayIn, ORIGINS[0], false)]);
-        all.map(|(kind, origin, is_isolated)| Listener {
+        all.map(|(kind, origin, is_isolated)| InterestRecipient {
             kind,
             origin,
             is_isolated,
@@ -276,7 +281,7 @@ mod tests {
             (LinkKind::Hub, "z", false, 1 + 4 + 16),
             (LinkKind::GatewayIn, "x", false, 1 + 4 + 8 + 16),
         ] {
-            let listener = Listener {
+            let listener = InterestRecipient {
                 kind,
                 origin: origin.as_bytes(),
                 is_isolated,

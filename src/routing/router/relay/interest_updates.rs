@@ -9,7 +9,7 @@ use super::{Links, OpenLink, Router};
 use crate::account::{Accounts, ServiceImports};
 use crate::interest::Entry;
 use crate::links::{LinkKind, Source};
-use crate::router::{LinkTerms, Outboxes, announcer};
+use crate::router::{LinkPolicy, Outboxes, announcer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -53,10 +53,10 @@ pub(super) fn relay_clients(router: &mut Router, account: AccountId, name: &[u8]
         .as_ref()
         .and_then(|it| it.tables.get(&account));
     let before = table.map_or(0, |table| table.of_clients(name));
-    shift_inner(router, account, name, Source::Clients, [before, after]);
+    change_inner_weight(router, account, name, Source::Clients, [before, after]);
 }
 
-pub(super) fn shift_inner(
+pub(super) fn change_inner_weight(
     router: &mut Router,
     account: AccountId,
     name: &[u8],
@@ -111,7 +111,7 @@ pub fn renew_implicit_interest(
         made_from: Some((Arc::clone(&own.services), Arc::clone(&own.mappings))),
     };
     let before = std::mem::take(&mut leafs.implicit);
-    shift_implicit_interest(router, account, &before, &after);
+    update_implicit_interest(router, account, &before, &after);
     if let Some(leafs) = router
         .links
         .relay
@@ -122,17 +122,17 @@ pub fn renew_implicit_interest(
     }
 }
 
-pub(super) fn shift_implicit_interest(
+pub(super) fn update_implicit_interest(
     router: &mut Router,
     account: AccountId,
     before: &ImplicitInterest,
     after: &ImplicitInterest,
 ) {
     for name in after.patterns.difference(&before.patterns) {
-        shift_inner(router, account, name, Source::Account, [0, 1]);
+        change_inner_weight(router, account, name, Source::Account, [0, 1]);
     }
     for name in before.patterns.difference(&after.patterns) {
-        shift_inner(router, account, name, Source::Account, [1, 0]);
+        change_inner_weight(router, account, name, Source::Account, [1, 0]);
     }
 }
 
@@ -141,7 +141,7 @@ pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChang
     let Some(mut relay) = router.links.relay.take_if(|_| shift.before != shift.after) else {
         return;
     };
-    router.links.note_for_moving(account, shift);
+    router.links.record_for_migrating(account, shift);
     let entry = entry_of(account, shift.name);
     let table = relay.tables.entry(account).or_default();
     let is_covered = table.note(shift) && entry.queue.is_empty();
@@ -183,7 +183,7 @@ pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChang
         let weight = table.of_spokes(shift.name, origin);
         if is_news(LinkKind::Route, entry, shift, weight) {
             for route in router.links.iter() {
-                telling.tell_route(route, entry, origin, weight);
+                telling.send_to_route(route, entry, origin, weight);
             }
         }
     }
@@ -198,7 +198,7 @@ pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChang
 /// Sends a link the current weight of a name, even if it is unchanged. For a route, that is the
 /// weight of the leaf nodes with `origin`, or else of the clients. A weight of 0 is sent only if
 /// `takes_back` is set.
-pub(in crate::router) fn tell_weight(
+pub(in crate::router) fn send_weight(
     router: &mut Router,
     slot: Slot,
     (account, name, origin): (AccountId, &[u8], Option<&[u8]>),
@@ -227,7 +227,7 @@ pub(in crate::router) fn tell_weight(
         };
         match weight.filter(|weight| *weight > 0 || takes_back) {
             Some(weight) if link.kind == LinkKind::Route => {
-                telling.tell_route(link, entry, origin.unwrap_or_default(), weight);
+                telling.send_to_route(link, entry, origin.unwrap_or_default(), weight);
             }
             Some(weight) => telling.tell(link, entry, weight),
             None => {}
@@ -240,11 +240,11 @@ pub(in crate::router) fn tell_weight(
 
 /// Sends a link the next name from the interest tables. Withdraws it if only the previous
 /// permissions, `before`, imported it. Returns `false` at the end.
-pub fn tell_relayed_next(
+pub fn send_next_relayed_interest(
     router: &mut Router,
     slot: Slot,
     cursor: &mut RelayCursor,
-    before: Option<&LinkTerms>,
+    before: Option<&LinkPolicy>,
 ) -> bool {
     let Some(relay) = router.links.relay.take() else {
         return false;
@@ -276,7 +276,7 @@ impl Links {
 
     /// Records a weight change for the migrating links that it affects.
     #[inline]
-    fn note_for_moving(&mut self, account: AccountId, shift: &WeightChange<'_>) {
+    fn record_for_migrating(&mut self, account: AccountId, shift: &WeightChange<'_>) {
         for slot in self.moving.slots() {
             let Some(link) = self.get(slot) else {
                 continue;
@@ -315,7 +315,7 @@ impl InterestLine<'_> {
         links: &mut Links,
         slot: Slot,
         cursor: &mut RelayCursor,
-        before: Option<&LinkTerms>,
+        before: Option<&LinkPolicy>,
     ) -> Option<()> {
         let link = links
             .get_mut(slot)
@@ -337,14 +337,14 @@ impl InterestLine<'_> {
         };
         let entry = entry_of(*account, name);
         if link.kind == LinkKind::Route {
-            let imports = |terms: &LinkTerms| terms.imports(entry.account, entry.pattern);
+            let imports = |terms: &LinkPolicy| terms.imports(entry.account, entry.pattern);
             let is_withdrawn = before.is_some_and(imports) && !imports(&link.terms);
             for (origin, weight) in table.spokes(name) {
                 if is_withdrawn {
                     self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
                     link.tell(entry, origin, 0, self.accounts, self.outboxes);
                 } else {
-                    self.tell_route(link, entry, origin, weight);
+                    self.send_to_route(link, entry, origin, weight);
                 }
             }
         } else if let weight @ 1.. = table.weight(name, link.listener()) {
@@ -376,7 +376,7 @@ impl InterestLine<'_> {
         link.tell(entry, b"", weight, self.accounts, self.outboxes);
     }
 
-    fn tell_route(&mut self, route: &OpenLink, entry: Entry<'_>, origin: &[u8], weight: u64) {
+    fn send_to_route(&mut self, route: &OpenLink, entry: Entry<'_>, origin: &[u8], weight: u64) {
         self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
         if route.terms.imports(entry.account, entry.pattern) {
             let weight = u32::try_from(weight).unwrap_or(u32::MAX);

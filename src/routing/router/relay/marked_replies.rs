@@ -7,7 +7,7 @@
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::{Audience, Memo, Recipients, Scope};
 use crate::links::LinkKind;
-use crate::router::{LinkMail, link_mail};
+use crate::router::{LinkControl, link_mail};
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::route::marks::Mark;
@@ -71,13 +71,13 @@ impl Router {
             published: published_in.map(|account| (account, message.subject.into())),
         };
         match shard {
-            Some(shard) => link_mail::mail(self, shard, LinkMail::Reply(reply)),
+            Some(shard) => link_mail::mail(self, shard, LinkControl::Reply(reply)),
             None => self.write_reply(&reply),
         }
         true
     }
 
-    /// Handles [`LinkMail::Reply`].
+    /// Handles [`LinkControl::Reply`].
     pub fn write_reply(&mut self, reply: &MarkedReply) {
         if let Some((account, subject)) = &reply.published
             && self.is_published_towards(reply.route, None, *account, subject)

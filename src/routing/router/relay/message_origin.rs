@@ -107,7 +107,7 @@ pub fn set_api_turn(router: &mut Router, turn: ApiTurn) {
 
 /// Handles an [`Item::Passing`](crate::lanes::Item::Passing).
 #[inline(never)]
-pub fn note_passing(router: &mut Router, peer: ShardId, packed: &[u8]) {
+pub fn handle_passing(router: &mut Router, peer: ShardId, packed: &[u8]) {
     if let Some(relay) = &mut router.links.relay {
         relay.passing_from[peer.index()].unpack(packed);
     }

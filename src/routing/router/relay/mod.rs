@@ -32,7 +32,7 @@ pub mod reply_routes;
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::Cursor;
 use crate::links::LinkKind;
-use interest_table::{InterestTable, Listener};
+use interest_table::{InterestRecipient, InterestTable};
 use interest_updates::ImplicitInterest;
 use message_origin::MessageOrigin;
 use reply_routes::ReplyRoutes;
@@ -108,8 +108,8 @@ impl OpenLink {
         self.edge.as_ref().map_or(b"", |edge| &edge.origin)
     }
 
-    fn listener(&self) -> Listener<'_> {
-        Listener {
+    fn listener(&self) -> InterestRecipient<'_> {
+        InterestRecipient {
             kind: self.kind,
             origin: self.origin(),
             is_isolated: self.edge.as_ref().is_some_and(|edge| edge.is_isolated),
@@ -282,7 +282,7 @@ pub(super) fn remove_link(router: &mut Router, slot: Slot) -> Option<LinkName> {
     };
     if let Some(account) = edge.account.filter(is_deserted) {
         let leafs = relay.leafs.remove(&account).unwrap_or_default();
-        interest_updates::shift_implicit_interest(
+        interest_updates::update_implicit_interest(
             router,
             account,
             &leafs.implicit,

@@ -8,7 +8,7 @@ use super::forwarding_rules::imported;
 use crate::account::Accounts;
 use crate::router::delivery::{Copy, Delivering};
 use crate::router::delivery_hooks::Watch;
-use crate::router::link_permissions::LinkTerms;
+use crate::router::link_permissions::LinkPolicy;
 use bytes::Bytes;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::limits::SHARED_TAIL_BYTES;
@@ -45,7 +45,7 @@ pub(in crate::router) fn imports_copy(
     })
 }
 
-impl LinkTerms {
+impl LinkPolicy {
     /// What happens to the copy of a message that comes from the other server.
     pub fn incoming_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
         if with_subject_of_copy(subject, |copy| self.imports(account, copy)) {

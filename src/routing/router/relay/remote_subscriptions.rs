@@ -134,7 +134,7 @@ pub fn relay(
         _ => relayed.weights.insert(key.clone(), weight),
     };
     let weights = [before.unwrap_or(0), weight];
-    share_shift(router, relayed, &key, weights, relayed.readers_of(&key));
+    broadcast_weight_change(router, relayed, &key, weights, relayed.readers_of(&key));
 }
 
 /// Withdraws a link's announcements, as far as the budget allows. Returns whether all are
@@ -147,7 +147,7 @@ pub fn end_some_relayed(router: &mut Router, relayed: &mut Relayed) -> bool {
             inform_readers(router, relayed);
         } else if let Some((key, before)) = relayed.weights.pop_first() {
             router.interest.budget.charge(price::OPERATION);
-            share_shift(router, relayed, &key, [before, 0], relayed.readers_of(&key));
+            broadcast_weight_change(router, relayed, &key, [before, 0], relayed.readers_of(&key));
         }
         if router.interest.budget.is_spent() {
             break;
@@ -165,7 +165,7 @@ pub fn inform_readers(router: &mut Router, relayed: &mut Relayed) {
     let after = last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
     match relayed.weights.range((after, Bound::Unbounded)).next() {
         Some((key, weight)) => {
-            share_shift(router, relayed, key, [0, *weight], readers);
+            broadcast_weight_change(router, relayed, key, [0, *weight], readers);
             relayed.catching_up = Some((readers, key.clone()));
         }
         None => relayed.informed = relayed.informed.union(readers),
@@ -173,7 +173,7 @@ pub fn inform_readers(router: &mut Router, relayed: &mut Relayed) {
 }
 
 /// Changes a weight in the interest tables of `readers`.
-fn share_shift(
+fn broadcast_weight_change(
     router: &mut Router,
     relayed: &Relayed,
     (account, name, tag): &Tagged,
@@ -207,8 +207,8 @@ fn share_shift(
     }
 }
 
-/// Applies a change that another shard announced in `share_shift`.
-pub(in crate::router) fn note_shift(router: &mut Router, wants: &InterestUpdate<'_>) {
+/// Applies a change that another shard announced in `broadcast_weight_change`.
+pub(in crate::router) fn apply_weight_change(router: &mut Router, wants: &InterestUpdate<'_>) {
     let mut facts = wants.queue;
     let [readers, source, before] = facts.numbers().expect("a shard has packed them");
     if !ShardSet::from_bits(readers).contains(router.lanes.shard()) {

@@ -146,7 +146,7 @@ pub fn begin_reply_route(
     facts.numbers(&[name.number.0, flags[0], flags[1], ends_at]);
     let wants = InterestUpdate::new(Layer::reply_routes(account), reply, &facts, 1);
     router.lanes.announce_change(&wants);
-    note_reply_route(router, &wants);
+    apply_reply_route(router, &wants);
 }
 
 /// Whether a link is known to get a reply, and whether the reply may have other recipients.
@@ -171,7 +171,7 @@ fn recipients_of_reply(
 }
 
 /// Applies an announcement from `begin_reply_route`, on any shard.
-pub(in crate::router) fn note_reply_route(router: &mut Router, wants: &InterestUpdate<'_>) {
+pub(in crate::router) fn apply_reply_route(router: &mut Router, wants: &InterestUpdate<'_>) {
     let account = wants.layer.account();
     let reply = wants.pattern;
     let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
@@ -209,7 +209,7 @@ pub(in crate::router) fn note_reply_route(router: &mut Router, wants: &InterestU
         .ends
         .push_back((ends_at, link, account, reply.into()));
     renew_reply_route(router, account, reply);
-    interest_updates::shift_inner(
+    interest_updates::change_inner_weight(
         router,
         account,
         reply,
@@ -334,7 +334,7 @@ fn end_reply_route(router: &mut Router, link: LinkName, account: AccountId, repl
     let left = counts.remove(&link).map_or(0, |count| count - 1);
     counts.extend((left > 0).then_some((link, left)));
     renew_reply_route(router, account, reply);
-    interest_updates::shift_inner(
+    interest_updates::change_inner_weight(
         router,
         account,
         reply,

@@ -20,7 +20,7 @@
     reason = "only shards without sessions take the lock, so no client waits for it"
 )]
 
-use super::{LinkMail, Router, link_mail};
+use super::{LinkControl, Router, link_mail};
 use crate::interest::{InterestUpdate, Layer};
 use crate::lanes::{Item, Parcel};
 use hashbrown::HashTable;
@@ -41,7 +41,7 @@ pub const FIRST_STANDBY_SHARD: ShardId = ShardId(4);
 /// a snapshot shares it.
 const PARTS: usize = 1024;
 /// The number of updates replayed per chore slice.
-const REPLAYED_AT_ONCE: usize = 64;
+const REPLAY_BATCH: usize = 64;
 
 /// A server's shared table. It is freed when the last shard leaves standby.
 #[derive(Clone, Debug)]
@@ -216,7 +216,7 @@ pub fn begin(router: &mut Router, shared: SharedInterest) {
 
 /// Must be called before the items of each parcel are processed.
 #[inline]
-pub fn note_parcel(router: &mut Router, from: ShardId, parcel: &Parcel) {
+pub fn begin_parcel(router: &mut Router, from: ShardId, parcel: &Parcel) {
     let standby = &mut router.standby;
     if let Stage::Sharing(shared) = &standby.stage {
         share(shared, from, parcel);
@@ -250,7 +250,7 @@ pub(super) fn defers(router: &mut Router, from: ShardId, wants: &InterestUpdate<
     }
 }
 
-/// Handles [`LinkMail::LeaveStandby`].
+/// Handles [`LinkControl::LeaveStandby`].
 pub fn begin_replay(router: &mut Router) {
     if let Stage::Sharing(shared) = &router.standby.stage {
         let Table { parts, stamps, .. } = shared.lock().clone();
@@ -272,7 +272,7 @@ pub fn is_replaying(router: &Router) -> bool {
 #[inline]
 pub fn replay_some(router: &mut Router) {
     if is_replaying(router) {
-        replay(router, REPLAYED_AT_ONCE);
+        replay(router, REPLAY_BATCH);
     }
 }
 
@@ -282,7 +282,7 @@ pub fn leave(router: &mut Router) {
     begin_replay(router);
     replay(router, usize::MAX);
     if let Some(next) = router.standby.successor.take() {
-        link_mail::mail(router, next, LinkMail::LeaveStandby);
+        link_mail::mail(router, next, LinkControl::LeaveStandby);
     }
 }
 
@@ -297,7 +297,9 @@ fn replay(router: &mut Router, updates_max: usize) {
             return;
         };
         router.interest.budget.charge(price::OPERATION);
-        router.interest.peer_wants(update.from, &update.borrowed());
+        router
+            .interest
+            .apply_peer_update(update.from, &update.borrowed());
     }
 }
 

@@ -18,10 +18,10 @@ fn drain(router: &mut Router, parcels: u32, mut between: impl FnMut(&mut Router)
         let Some((from, parcel)) = router.lanes.next_arrival() else {
             return;
         };
-        note_parcel(router, from, &parcel);
+        begin_parcel(router, from, &parcel);
         for item in parcel.items() {
             if let Item::InterestUpdate(wants) = item {
-                router.peer_wants(from, &wants);
+                router.apply_peer_update(from, &wants);
                 between(router);
             }
         }
@@ -41,7 +41,7 @@ fn routes(router: &mut Router) -> Vec<(u64, bool)> {
             let subject = subject.as_bytes();
             let known = interest.answer(scope, subject, &mut Memo::default());
             let shards = known.expect("a subject").answer.shards().bits();
-            routes.push((shards, interest.is_heard_in_group(scope, subject, b"q")));
+            routes.push((shards, interest.has_group_interest(scope, subject, b"q")));
         }
     }
     routes
@@ -56,7 +56,7 @@ proptest! {
         let mut all = routers(6, 1000);
         let shared = SharedInterest::new(ShardId(3));
         for router in &mut all {
-            router.interest.do_without_names();
+            router.interest.use_hashed_patterns();
             begin(router, shared.clone());
         }
         let mut subscriptions = Vec::new();

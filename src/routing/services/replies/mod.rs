@@ -75,7 +75,7 @@ pub(super) struct Replies {
 
 /// A pending response.
 #[derive(Debug)]
-pub(super) struct Awaited {
+pub(super) struct PendingResponse {
     /// The account in which the responder publishes.
     pub(super) exporter: AccountId,
     /// The account of the requester.
@@ -93,7 +93,7 @@ pub(super) struct Awaited {
     pub(super) asked: Option<Box<Asked>>,
 }
 
-impl Awaited {
+impl PendingResponse {
     /// The requester's account and reply subject.
     pub(super) fn requester(&self) -> (AccountId, &[u8]) {
         (self.importer, &self.reply)
@@ -102,7 +102,7 @@ impl Awaited {
 
 #[derive(Debug)]
 struct Entry {
-    awaited: Awaited,
+    awaited: PendingResponse,
     /// The size charged against the limits.
     bytes: usize,
     tag: u64,
@@ -168,7 +168,11 @@ impl Replies {
     ///
     /// # Errors
     /// Returns `awaited` if a limit is reached.
-    pub(super) fn wait_for(&mut self, awaited: Awaited, now: Now) -> Result<u32, Awaited> {
+    pub(super) fn wait_for(
+        &mut self,
+        awaited: PendingResponse,
+        now: Now,
+    ) -> Result<u32, PendingResponse> {
         let bytes = weight(&awaited);
         let account = awaited.importer.index();
         if self.bytes_of.len() <= account {
@@ -240,11 +244,11 @@ impl Replies {
         (entry.tag == tag && entry.awaited.exporter == account).then_some(key)
     }
 
-    pub(super) fn get(&self, key: u32) -> Option<&Awaited> {
+    pub(super) fn get(&self, key: u32) -> Option<&PendingResponse> {
         self.entries.get(key).map(|entry| &entry.awaited)
     }
 
-    pub(super) fn get_mut(&mut self, key: u32) -> Option<&mut Awaited> {
+    pub(super) fn get_mut(&mut self, key: u32) -> Option<&mut PendingResponse> {
         self.entries.get_mut(key).map(|entry| &mut entry.awaited)
     }
 
@@ -255,7 +259,7 @@ impl Replies {
         self.append(key);
     }
 
-    pub(super) fn remove(&mut self, key: u32) -> Option<Awaited> {
+    pub(super) fn remove(&mut self, key: u32) -> Option<PendingResponse> {
         let awaited = self.get(key)?;
         if awaited.is_pull {
             let ended = (self.subject(key), awaited.importer);
@@ -292,7 +296,7 @@ impl Replies {
     }
 
     /// Removes the entry for messages to `subject` in `account`, if there is one.
-    pub(super) fn take(&mut self, account: AccountId, subject: &[u8]) -> Option<Awaited> {
+    pub(super) fn take(&mut self, account: AccountId, subject: &[u8]) -> Option<PendingResponse> {
         let key = self.find(account, subject)?;
         self.remove(key)
     }
@@ -323,7 +327,7 @@ impl Replies {
     }
 
     /// Removes and returns an expired entry, if there is one.
-    pub(super) fn expired(&mut self, now: Now) -> Option<Awaited> {
+    pub(super) fn expired(&mut self, now: Now) -> Option<PendingResponse> {
         let key = self.earliest()?;
         if self.expiry(key) > now {
             return None;
@@ -429,7 +433,7 @@ impl Replies {
     }
 }
 
-fn weight(awaited: &Awaited) -> usize {
+fn weight(awaited: &PendingResponse) -> usize {
     let measured = awaited.measured.as_deref().map_or(0, Measured::bytes);
     let asked = awaited.asked.as_ref();
     let asked = asked.map_or(0, |asked| size_of::<Asked>() + asked.subject.len());

@@ -4,8 +4,8 @@ use super::*;
 use proptest::prelude::*;
 use trunkline_base::secrets::Secrets;
 
-fn awaited(importer: u32, reply: &str, threshold: u64) -> Awaited {
-    Awaited {
+fn awaited(importer: u32, reply: &str, threshold: u64) -> PendingResponse {
+    PendingResponse {
         exporter: AccountId(9),
         importer: AccountId(importer),
         reply: reply.as_bytes().into(),
@@ -89,7 +89,7 @@ proptest! {
                     let entry = &mut known[index];
                     prop_assert_eq!(replies.find(AccountId(9), &entry.subject), Some(entry.key));
                     prop_assert_eq!(replies.find(AccountId(8), &entry.subject), None);
-                    let requester = replies.get(entry.key).map(Awaited::requester);
+                    let requester = replies.get(entry.key).map(PendingResponse::requester);
                     prop_assert_eq!(requester, Some((AccountId(entry.importer), entry.reply.as_bytes())));
                     if is_last {
                         prop_assert!(replies.remove(entry.key).is_some());

@@ -38,7 +38,7 @@ const COMPLETIONS: u32 = 16 * 1024;
 /// Maximum number of completions reaped per turn.
 const REAPED_MAX: usize = 1024;
 /// How long an idle shard waits before resubmitting after the kernel ran out of memory.
-const REFUSED_REST: Duration = Duration::from_millis(1);
+const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// `IORING_ENTER_GETEVENTS`: run deferred work.
 const GET_EVENTS: u32 = 1;
 
@@ -100,7 +100,7 @@ impl Ring {
 
     /// Checks that `BYTES` more bytes can be locked. They are released immediately, unlike those of
     /// a closed ring.
-    pub(crate) fn try_locking<const BYTES: usize>(&self) -> io::Result<()> {
+    pub(crate) fn check_lockable_memory<const BYTES: usize>(&self) -> io::Result<()> {
         // Use the stack: on the heap, the kernel may charge a whole huge page for it.
         let mut memory = [1u8; BYTES];
         let buffer = libc::iovec {
@@ -113,8 +113,8 @@ impl Ring {
         submitter.unregister_buffers()
     }
 
-    /// Whether there is something to reap, without a system call. While [`Ring::is_blind`], this
-    /// misses new work.
+    /// Whether there is something to reap, without a system call. While
+    /// [`Ring::needs_syscall_to_poll`], this misses new work.
     #[inline]
     pub(super) fn has_work(&mut self) -> bool {
         let submissions = self.uring.submission();
@@ -124,7 +124,7 @@ impl Ring {
     }
 
     /// Whether only a system call can detect new completions. [`Ring::sleep`] makes one.
-    pub(super) fn is_blind(&self) -> bool {
+    pub(super) fn needs_syscall_to_poll(&self) -> bool {
         self.is_flag_stale
     }
 
@@ -181,7 +181,7 @@ impl Ring {
         let mut at_most = at_most;
         if self.refusal.is_some() {
             queued = 0;
-            at_most = Some(at_most.map_or(REFUSED_REST, |time| time.min(REFUSED_REST)));
+            at_most = Some(at_most.map_or(SUBMIT_RETRY_DELAY, |time| time.min(SUBMIT_RETRY_DELAY)));
         }
         let timespec = at_most.map(Timespec::from);
         let mut until = SubmitArgs::new();

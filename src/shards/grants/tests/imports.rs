@@ -43,7 +43,12 @@ fn importing(chain: &[(&str, &str)]) -> Vec<model::Account> {
 }
 
 /// The decision for a user with all rights on its own account's streams.
-fn ruling_with(chain: &[(&str, &str)], subject: &str, reply: &str, body: &str) -> Option<Ruling> {
+fn ruling_with(
+    chain: &[(&str, &str)],
+    subject: &str,
+    reply: &str,
+    body: &str,
+) -> Option<GrantDecision> {
     let all = importing(chain);
     let own = AccountId::at(all.len() - 1).expect("they are few");
     let attempt = Attempt {
@@ -93,7 +98,7 @@ fn no_message_goes_to_imported_jetstream() {
 #[test]
 fn no_pass_covers_imported_jetstream() {
     let pass = |chain: &[(&str, &str)], subject: &str| match ruling_with(chain, subject, "", "") {
-        Some(Ruling::Pass(pass, _)) => Some(pass),
+        Some(GrantDecision::Pass(pass, _)) => Some(pass),
         _ => None,
     };
     let exactly = |subject: &str| Some(Pass::Exactly(subject.as_bytes().into()));

@@ -2,13 +2,19 @@
 
 use super::*;
 use trunkline_configuration::model::{self, predefined};
-use trunkline_routing::auth::{ConsumerFacts, StreamFacts};
+use trunkline_routing::auth::{InspectedConsumer, InspectedStream};
 
 mod imports;
 
 /// Whether user `ann` with these grants may send a message. Stream `S` has `s.>`, and `W` is a work
 /// queue. Consumers are named after their properties.
-fn ruling(tags: &str, subject: &str, reply: &str, headers: &str, body: &str) -> Option<Ruling> {
+fn ruling(
+    tags: &str,
+    subject: &str,
+    reply: &str,
+    headers: &str,
+    body: &str,
+) -> Option<GrantDecision> {
     let [subject, reply, headers, body] = [subject, reply, headers, body].map(str::as_bytes);
     let attempt = Attempt {
         subject,
@@ -25,7 +31,7 @@ fn ruling_in(
     own: AccountId,
     tags: &str,
     attempt: Attempt<'_>,
-) -> Option<Ruling> {
+) -> Option<GrantDecision> {
     let tags: Vec<_> = tags
         .split(' ')
         .map(|it| format!("trunkline.grant:{it}"))
@@ -52,7 +58,7 @@ fn ruling_in(
 
 fn answer(topic: &Topic) -> Finding {
     let stream = |name: &str| {
-        Finding::Stream(StreamFacts {
+        Finding::Stream(InspectedStream {
             name: name.to_owned(),
             subjects: vec![format!("{}.>", name.to_lowercase())],
             has_other_subjects: false,
@@ -69,7 +75,7 @@ fn answer(topic: &Topic) -> Finding {
         Topic::List(..) => Finding::Page(Vec::new()),
         Topic::Consumer(_, name) if name == "new" => Finding::Failed(404, 10014, String::new()),
         Topic::Consumer(_, name) if name == "silent" => Finding::Unknown,
-        Topic::Consumer(_, name) => Finding::Consumer(ConsumerFacts {
+        Topic::Consumer(_, name) => Finding::Consumer(InspectedConsumer {
             has_acks: false,
             is_durable: !name.contains("ephemeral"),
             filters: Vec::from_iter(name.contains("narrow").then(|| "s.ann".to_owned())),
@@ -220,7 +226,8 @@ fn a_consumer_is_its_owners_or_shared() {
         );
     }
     let body = r#"{"config":{"durable_name":"new","metadata":{"trunkline.owner":"bob"}}}"#;
-    let Some(Ruling::Rewrite(sent)) = ruling(TAG, "$JS.API.CONSUMER.CREATE.S.new", "", "", body)
+    let Some(GrantDecision::Rewrite(sent)) =
+        ruling(TAG, "$JS.API.CONSUMER.CREATE.S.new", "", "", body)
     else {
         panic!("it may create a consumer");
     };
@@ -407,7 +414,7 @@ fn a_writer_of_objects_reads_their_descriptions_and_not_their_chunks() {
     let descriptions = Pass::Below("$JS.API.DIRECT.GET.OBJ_x.$O.x.M.".as_bytes().into());
     assert_eq!(
         ruling(WRITER, "$JS.API.DIRECT.GET.OBJ_x.$O.x.M.a", "", "", ""),
-        Some(Ruling::Pass(descriptions, None))
+        Some(GrantDecision::Pass(descriptions, None))
     );
 }
 

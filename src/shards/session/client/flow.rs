@@ -27,7 +27,7 @@ pub(super) struct Cut {
 
 impl Client {
     /// Applies the user's rate limits and slow consumer policy from the settings.
-    pub(super) fn follow_flow_rules(&mut self, context: &mut Context<'_>) {
+    pub(super) fn apply_flow_rules(&mut self, context: &mut Context<'_>) {
         // A leaf node carries many clients, which are limited by their own server.
         if self.user.endpoint.kind.is_leaf() {
             return;
@@ -58,7 +58,7 @@ impl Client {
     /// Applies the flow rules at login. Input that arrived together with the login is rate-limited
     /// too.
     pub(super) fn begin_flow_rules(&mut self, context: &mut Context<'_>) {
-        self.follow_flow_rules(context);
+        self.apply_flow_rules(context);
         if self.throttle.is_some() && self.device.is_none() {
             self.intake.fall_behind();
         }
@@ -68,7 +68,7 @@ impl Client {
     /// client is not charged to any bucket.
     pub(super) fn renew_flow_rules(&mut self, context: &mut Context<'_>) {
         if self.login.stage != Stage::Unauthorized {
-            self.follow_flow_rules(context);
+            self.apply_flow_rules(context);
         }
     }
 
@@ -89,7 +89,7 @@ impl Client {
                 None => match parser::parse_other(left, &limits) {
                     Ok(Step::Op(Op::Publish(message), len)) => (Some(message.size()), len),
                     Ok(Step::Op(Op::PublishLoose(loose), len)) => {
-                        (Some(loose.tighten(&mut Vec::new()).size()), len)
+                        (Some(loose.canonicalize_tail(&mut Vec::new()).size()), len)
                     }
                     // The session yields after a login, and different limits may apply then.
                     Ok(Step::Op(Op::Connect(_), _) | Step::More(_)) | Err(_) => return None,

@@ -7,7 +7,7 @@ use trunkline_base::subject::handovers::{self, UNDER_WAY, WAIT_MAX};
 use trunkline_routing::interest::{Memo, Scope};
 use trunkline_routing::lanes::Pause;
 
-const LOOK_EVERY_MILLIS: u8 = 5;
+const HANDOVER_POLL_MILLIS: u8 = 5;
 
 impl Client {
     /// Whether [`Client::waits_for_leader`] must see each message.
@@ -44,7 +44,7 @@ impl Client {
             || since.is_some() && !is_heard(account, subject);
         self.awaits_leader_since = waits.then(|| since.unwrap_or(context.now));
         if waits {
-            self.pause_self(Pause::Stall(LOOK_EVERY_MILLIS), context);
+            self.pause_self(Pause::Stall(HANDOVER_POLL_MILLIS), context);
         }
         waits
     }

@@ -4,7 +4,7 @@ use super::Client;
 use crate::session::role::Context;
 use std::borrow::Cow;
 use trunkline_configuration::model::ConnectionType;
-use trunkline_protocols::protocol::info::{Addressee, Occasion, ServerInfo};
+use trunkline_protocols::protocol::info::{InfoReason, InfoRecipient, ServerInfo};
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::auth::Nonce;
 
@@ -13,7 +13,7 @@ impl Client {
     pub(super) fn renew_info(
         &self,
         info: &ServerInfo,
-        occasion: Occasion,
+        occasion: InfoReason,
         context: &mut Context<'_>,
     ) {
         let how = Greeting {
@@ -27,7 +27,7 @@ impl Client {
         &self,
         info: &ServerInfo,
         how: Greeting,
-        occasion: Occasion,
+        occasion: InfoReason,
         context: &mut Context<'_>,
     ) {
         let settings = context.settings;
@@ -39,7 +39,7 @@ impl Client {
             info = Cow::Owned(info.for_websocket(directory.wants_credentials()));
         }
         let mut nonce = None;
-        if occasion == Occasion::Greeting {
+        if occasion == InfoReason::Greeting {
             nonce = directory.nonce(self.user.endpoint.number);
             if info.auth_required && !directory.announces_credentials() {
                 info.to_mut().auth_required = false;
@@ -51,7 +51,7 @@ impl Client {
         let rules = &self.user.member.rules;
         // The client of a Unix socket has no IP address.
         let names_client = how.names_client && address.peer().is_none();
-        let addressee = Addressee {
+        let addressee = InfoRecipient {
             client_id: self.user.endpoint.number.0,
             address: names_client.then(|| address.address().ip()),
             nonce: nonce.as_ref().map(Nonce::as_str),

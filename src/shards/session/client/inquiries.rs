@@ -38,7 +38,7 @@ impl Client {
         match op {
             Op::Publish(message) => self.waits_for_jetstream(message, true, context),
             Op::PublishLoose(loose) => {
-                self.waits_for_jetstream(&loose.tighten(&mut Vec::new()), true, context)
+                self.waits_for_jetstream(&loose.canonicalize_tail(&mut Vec::new()), true, context)
             }
             _ => false,
         }
@@ -49,7 +49,7 @@ impl Client {
         attempt: Attempt<'_>,
         context: &mut Context<'_>,
     ) -> bool {
-        let waits = self.user.asks_first(attempt, context);
+        let waits = self.user.needs_lookup_first(attempt, context);
         if waits {
             self.intake.begin_inquiry();
         }
@@ -65,7 +65,7 @@ impl Client {
         if !self.intake.is_inquiring() {
             return Ok(());
         }
-        self.user.hear_finding(inquiry, finding);
+        self.user.handle_lookup_result(inquiry, finding);
         self.intake.end_check();
         if self.is_device_logging_in() {
             self.admit_device(context)?;

@@ -29,7 +29,7 @@ use trunkline_protocols::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL
 use trunkline_protocols::protocol::route::writer::are_words;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::auth::{Identity, Nonce, Refusal};
-use trunkline_routing::links::{EdgeFacts, Link, LinkFacts, LinkKind, Share, SizeLimit};
+use trunkline_routing::links::{EdgeInfo, Link, LinkInfo, LinkKind, Share, SizeLimit};
 
 /// Maximum length of a leaf node's name, cluster and account, which stay in memory and appear in
 /// interest updates.
@@ -47,7 +47,7 @@ impl Client {
     /// Creates the client that represents the user of a link that this server dialled.
     pub(in crate::session) fn of_remote(
         id: ConnectionId,
-        facts: &LinkFacts,
+        facts: &LinkInfo,
         account: AccountId,
         context: &mut Context<'_>,
     ) -> Result<Box<Client>, CloseReason> {
@@ -159,7 +159,7 @@ impl Client {
     }
 
     /// Handles the `INFO` by which the leaf node requests compression.
-    pub(super) fn hear_leaf_info(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
+    pub(super) fn handle_leaf_info(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
         let info = serde_json::from_slice::<RouteInfo>(json).ok();
         let Some(theirs) = info.and_then(|info| Compression::named(&info.compression)) else {
             let why = "unsupported leafnode compression mode";
@@ -177,7 +177,11 @@ impl Client {
     }
 
     /// Validates the leaf-specific fields of a `CONNECT`.
-    pub(super) fn hear_leaf_connect(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
+    pub(super) fn handle_leaf_connect(
+        &mut self,
+        json: &[u8],
+        context: &mut Context<'_>,
+    ) -> Handled {
         let connect = serde_json::from_slice::<LeafConnect>(json);
         let connect = connect.map_err(|error| {
             (
@@ -227,7 +231,7 @@ impl Client {
         &mut self,
         settings: &Settings,
         shard: ShardId,
-    ) -> (LinkFacts, Vec<u8>) {
+    ) -> (LinkInfo, Vec<u8>) {
         let LeafLogin {
             compression,
             connect,
@@ -243,7 +247,7 @@ impl Client {
             .leafnodes
             .as_ref()
             .is_some_and(|own| own.isolates);
-        let edge = EdgeFacts {
+        let edge = EdgeInfo {
             remote_account: connect.remote_account,
             domain: connect.domain,
             has_jetstream: connect.jetstream,
@@ -251,10 +255,10 @@ impl Client {
             is_isolated: isolates || connect.isolate,
             is_websocket: endpoint.kind == ConnectionType::LeafnodeWebsocket,
             deny_exports: connect.deny_pub,
-            ..EdgeFacts::new(kind, connect.cluster)
+            ..EdgeInfo::new(kind, connect.cluster)
         };
         let is_trunkline = !connect.trunkline.is_empty();
-        let facts = LinkFacts {
+        let facts = LinkInfo {
             link: Link {
                 number: endpoint.number,
                 shard,

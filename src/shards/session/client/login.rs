@@ -21,7 +21,7 @@ use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::reply::{self, quoted};
 use trunkline_routing::auth::{
-    CalloutRequest, Check, CheckResult, Claimant, Delegation, Directory, Identity, LoginFault,
+    CalloutRequest, Check, CheckResult, Claimant, Delegation, Directory, Identity, LoginFailure,
     Name, OIDC_TOKEN_BYTES_MAX, Refusal, ReloadVerdict, Verdict,
 };
 
@@ -55,7 +55,7 @@ pub(super) enum Stage {
 struct PendingCheck {
     awaited: Awaited,
     purpose: Purpose,
-    fault_if_late: LoginFault,
+    fault_if_late: LoginFailure,
     /// Dropping it cancels the check.
     _claimant: Arc<Claimant>,
 }
@@ -105,7 +105,7 @@ impl Login {
 impl Client {
     pub(super) fn connect(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
         if self.is_leaf() {
-            self.hear_leaf_connect(json, context)?;
+            self.handle_leaf_connect(json, context)?;
         }
         self.active_at = context.now;
         let endpoint = &mut self.user.endpoint;
@@ -148,7 +148,7 @@ impl Client {
     }
 
     /// The cause to report if the login times out during a check.
-    pub(crate) fn fault_if_late(&self) -> Option<LoginFault> {
+    pub(crate) fn fault_if_late(&self) -> Option<LoginFailure> {
         self.login.check.as_ref().map(|check| check.fault_if_late)
     }
 
@@ -167,7 +167,7 @@ impl Client {
 
     /// Whether a `CONNECT` must wait because the previous user has too many subscriptions to end in
     /// one turn. If so, the session yields, and reparses the `CONNECT` when it resumes.
-    pub(super) fn must_end_first(&mut self, context: &mut Context<'_>) -> bool {
+    pub(super) fn must_unsubscribe_first(&mut self, context: &mut Context<'_>) -> bool {
         if self.login.stage != Stage::Connected {
             return false;
         }
@@ -187,7 +187,7 @@ impl Client {
     fn examine(&mut self, search: Search, purpose: Purpose, context: &mut Context<'_>) -> Handled {
         let directory = context.settings.directory(self.user.endpoint.kind);
         self.take_user_of_certificate(directory, context);
-        self.pay_for_signatures(directory, context);
+        self.charge_for_signatures(directory, context);
         let verdict = self.user.claim(context, |claim| directory.examine(claim));
         if directory.has_oidc() {
             let options = &self.user.profile.options;
@@ -201,7 +201,7 @@ impl Client {
         match verdict {
             Verdict::Granted(identity) => self.proven(identity, purpose, context),
             Verdict::Check(mut check, identity) => {
-                check.come_from(self.user.endpoint.address.source());
+                check.set_login_source(self.user.endpoint.address.source());
                 let awaited = Awaited::Password(identity, Arc::clone(directory));
                 let claimant = check.claim();
                 self.wait(Check::Password(check), awaited, claimant, purpose, context)
@@ -230,7 +230,7 @@ impl Client {
         }
     }
 
-    fn pay_for_signatures(&self, directory: &Directory, context: &mut Context<'_>) {
+    fn charge_for_signatures(&self, directory: &Directory, context: &mut Context<'_>) {
         let options = &self.user.profile.options;
         for signed in [&options.signature, &options.jwt] {
             if !signed.is_empty() {
@@ -283,7 +283,7 @@ impl Client {
         context: &mut Context<'_>,
     ) -> Handled {
         let directory = context.settings.directory(self.user.endpoint.kind);
-        self.pay_for_signatures(directory, context);
+        self.charge_for_signatures(directory, context);
         let accepted = self.user.claim(context, |claim| {
             directory.accept(&grant, &delegation, claim)
         });
@@ -379,7 +379,9 @@ impl Client {
                 self.accept((delegation, grant), Some(found), purpose, context)
             }
             // A result of the wrong kind proves nothing.
-            _ => Err(CloseReason::AuthenticationFailure(LoginFault::Credentials)),
+            _ => Err(CloseReason::AuthenticationFailure(
+                LoginFailure::Credentials,
+            )),
         }?;
         self.go_on(context)
     }
@@ -451,7 +453,7 @@ impl Client {
         }
         let kind = self.user.endpoint.kind;
         let directory = context.settings.directory(kind);
-        if !directory.takes_clients_without_connect(kind) {
+        if !directory.allows_clients_without_connect(kind) {
             return Err(self.user.refuse(Refusal::Credentials(""), context));
         }
         self.prove(Purpose::AdmissionWithoutConnect, context)
@@ -467,7 +469,7 @@ impl Client {
         if self.user.endpoint.kind.is_leaf() && identity.has_grants() {
             let why = "A leaf node cannot be a user with grants: give them to its own clients";
             return Err(self.user.refuse(
-                Refusal::Forbidden(LoginFault::Restricted, why.to_owned()),
+                Refusal::Forbidden(LoginFailure::Restricted, why.to_owned()),
                 context,
             ));
         }

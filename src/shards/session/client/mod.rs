@@ -38,11 +38,11 @@ use reload::Revision;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
-use trunkline_base::limits::UNPROVEN_BYTES_MAX;
+use trunkline_base::limits::UNAUTHENTICATED_BYTES_MAX;
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
-use trunkline_protocols::protocol::info::Occasion;
+use trunkline_protocols::protocol::info::InfoReason;
 use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, Limits, LineMemo, ParseError, Step};
@@ -51,7 +51,7 @@ use trunkline_protocols::protocol::reply::{self, ErrorReply};
 use trunkline_protocols::protocol::route::LINE_BYTES_MAX;
 use trunkline_protocols::wire::listener::TlsOffer;
 use trunkline_routing::interest::{Lookahead, Scope};
-use trunkline_routing::router::{PublishBatchTries, Traffic};
+use trunkline_routing::router::{PublishBatchBackoff, Traffic};
 
 #[derive(Debug)]
 pub struct Client {
@@ -114,12 +114,12 @@ impl Client {
             awaits_leader_since: None,
         };
         if kind.as_named() != ConnectionType::Websocket && !kind.is_leaf() {
-            client.log_beginning(context);
+            client.log_connection_created(context);
         }
         client
     }
 
-    fn log_beginning(&self, context: &mut Context<'_>) {
+    fn log_connection_created(&self, context: &mut Context<'_>) {
         let text = "Client connection created";
         context.log.debug(|| self.user.endpoint.line(text));
     }
@@ -163,7 +163,7 @@ impl Client {
         let mut limits = self.parse_limits(context);
         let mut memo = LineMemo::default();
         let mut lookahead = Lookahead::default();
-        let mut tries = PublishBatchTries::default();
+        let mut tries = PublishBatchBackoff::default();
         let mut taken = 0;
         let mut takes_uniform_batches = whole.is_none() && self.takes_uniform_batches(context);
         let sees_each = self.must_see_each(context);
@@ -220,7 +220,7 @@ impl Client {
                 continue;
             }
             match parser::parse_other(left, &limits) {
-                Ok(Step::Op(Op::Connect(_), _)) if self.must_end_first(context) => break,
+                Ok(Step::Op(Op::Connect(_), _)) if self.must_unsubscribe_first(context) => break,
                 Ok(Step::Op(op, _))
                     if (sees_each || self.user.has_grants()) && self.op_waits(&op, context) =>
                 {
@@ -288,7 +288,7 @@ impl Client {
             }
             Op::PublishLoose(loose) => {
                 let mut scratch = Vec::new();
-                let message = loose.tighten(&mut scratch);
+                let message = loose.canonicalize_tail(&mut scratch);
                 published.count(message.size());
                 self.user
                     .publish(&UniformBatch::of_one(message), None, context);
@@ -318,7 +318,7 @@ impl Client {
             Op::Connect(json) => return self.connect(json, context),
             Op::Ping => self.pong(context),
             Op::Pong => {
-                let measured = self.liveness.hear_pong(context.now);
+                let measured = self.liveness.handle_pong(context.now);
                 let round_trip = &mut self.user.endpoint.round_trip;
                 *round_trip = measured.unwrap_or(*round_trip);
             }
@@ -330,7 +330,7 @@ impl Client {
                     .add(Level::Error, self.user.endpoint.line(&text));
                 return Err(CloseReason::ParseError);
             }
-            Op::Info(json) if self.is_leaf() => return self.hear_leaf_info(json, context),
+            Op::Info(json) if self.is_leaf() => return self.handle_leaf_info(json, context),
             Op::Info(json) => {
                 if serde_json::from_slice::<serde_json::Map<_, _>>(json).is_err() {
                     // nats-server logs Go's error here.
@@ -386,7 +386,7 @@ impl Client {
             self.has_pinged = true;
             if self.user.profile.options.protocol >= 1 {
                 let info = &context.settings.info;
-                self.renew_info(info, Occasion::Connected, context);
+                self.renew_info(info, InfoReason::Connected, context);
             }
         }
     }
@@ -402,7 +402,7 @@ impl Client {
         if is_waiting || self.intake.is_held() || is_throttled {
             // The client's input is not being handled, and its first `PING` must be answered before
             // it is sent one. Checks, holds and rate limit waits all end by themselves.
-            self.liveness.put_off_ping(now, interval);
+            self.liveness.postpone_ping(now, interval);
             return Ok(());
         }
         let ping = self
@@ -475,8 +475,8 @@ impl Ingest for Client {
 
     /// Reading from the socket is paused too, so little is buffered here.
     #[cold]
-    fn keep_for_later(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
-        if self.intake.is_checking() && self.carry.len() + bytes.len() > UNPROVEN_BYTES_MAX {
+    fn buffer_while_paused(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
+        if self.intake.is_checking() && self.carry.len() + bytes.len() > UNAUTHENTICATED_BYTES_MAX {
             let text = "Too much data before the password was checked";
             context.log.add(Level::Error, self.user.endpoint.line(text));
             return Err(CloseReason::ProtocolViolation);

@@ -19,7 +19,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use trunkline_base::cold::SortCold;
 use trunkline_routing::auth::{
-    Eviction, Identity, LoginFault, Permissions, Refusal, ReloadVerdict,
+    Eviction, Identity, LoginFailure, Permissions, Refusal, ReloadVerdict,
 };
 use trunkline_routing::interest::SubscriptionId;
 
@@ -56,7 +56,7 @@ impl Client {
         self.renew_flow_rules(context);
         self.user.check_revocation(context)?;
         if before.pinned_keys(kind) != context.settings.pinned_keys(kind) {
-            self.user.compare_key(context)?;
+            self.user.check_pinned_key(context)?;
         }
         if self.intake.is_checking() {
             return Ok(());
@@ -86,7 +86,7 @@ impl Client {
             Eviction::BearerForbidden => {
                 let detail = "Bearer User JWT not allowed".to_owned();
                 self.user
-                    .refuse(Refusal::Token(LoginFault::InvalidToken, detail), context)
+                    .refuse(Refusal::Token(LoginFailure::InvalidToken, detail), context)
             }
         }
     }
@@ -153,7 +153,7 @@ impl Client {
         if revision.hides_shown {
             self.user.hide_shown(context);
         }
-        context.router.interest.outdate_all();
+        context.router.interest.invalidate_all_answers();
         true
     }
 

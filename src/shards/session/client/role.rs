@@ -15,8 +15,8 @@ use crate::session::settings::Settings;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_configuration::model::ConnectionType;
-use trunkline_protocols::protocol::info::{Occasion, ServerInfo};
-use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
+use trunkline_protocols::protocol::info::{InfoReason, ServerInfo};
+use trunkline_protocols::wire::handshake::{Greeting, HandshakeInfo};
 use trunkline_routing::auth::CheckResult;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::router::{Asked, Delivery};
@@ -60,14 +60,14 @@ impl Role for Client {
         }
         self.tls_offer = how.tls;
         let info = &context.settings.info;
-        self.write_info(info, how, Occasion::Greeting, context);
+        self.write_info(info, how, InfoReason::Greeting, context);
     }
 
-    fn open(&mut self, facts: ClientFacts, context: &mut Context<'_>) -> Handled {
+    fn open(&mut self, facts: HandshakeInfo, context: &mut Context<'_>) -> Handled {
         if let Some(introduction) = facts.introduction {
             self.user.endpoint.introduction = Some(introduction);
             // Only now is it known how to name the client in the log.
-            self.log_beginning(context);
+            self.log_connection_created(context);
         }
         if let Some(mut secured) = facts.secured {
             if !context
@@ -90,7 +90,7 @@ impl Role for Client {
         self.begin(context);
         // A reload may have happened during the handshake.
         self.user.check_revocation(context)?;
-        self.user.compare_key(context)
+        self.user.check_pinned_key(context)
     }
 
     #[inline]
@@ -162,19 +162,19 @@ impl Role for Client {
         self.take_settings(before, context)
     }
 
-    fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
+    fn enforce_limits(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
         // Do not wait for the client to resume, because it may be paused for another reason.
         if !self.revise(context) {
             return Ok(false);
         }
-        self.user.keep_to_limits(context)?;
+        self.user.enforce_limits(context)?;
         Ok(true)
     }
 
     fn send_info(&self, info: &ServerInfo, context: &mut Context<'_>) -> bool {
         let is_wanted = self.user.profile.options.protocol >= 1 && self.has_pinged;
         if is_wanted {
-            self.renew_info(info, Occasion::Announcement, context);
+            self.renew_info(info, InfoReason::Announcement, context);
         }
         is_wanted
     }
@@ -231,7 +231,7 @@ impl Role for Client {
             self.user.endpoint.send_error(&error_reply, context);
         }
         let have_ended = self.end_subscriptions(context);
-        self.give_back_deliveries(context);
+        self.release_unacked_deliveries(context);
         self.user.leave(ending, context);
         context.log.debug(|| {
             let text = format!("Client connection closed: {}", ending.reason);

@@ -22,7 +22,12 @@ pub(super) fn operation(endpoint: &Endpoint, op: &Op<'_>, context: &mut Context<
         Op::Publish(message) => return publish(endpoint, op.verb(), message, context),
         Op::PublishLoose(loose) => {
             let mut scratch = Vec::new();
-            return publish(endpoint, op.verb(), &loose.tighten(&mut scratch), context);
+            return publish(
+                endpoint,
+                op.verb(),
+                &loose.canonicalize_tail(&mut scratch),
+                context,
+            );
         }
         Op::Connect(json) => redacted(json),
         Op::Subscribe {

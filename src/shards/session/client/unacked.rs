@@ -50,7 +50,7 @@ impl Unacked {
 
 impl Client {
     /// Reports all unacknowledged deliveries for redelivery, because the connection is closing.
-    pub(crate) fn give_back_deliveries(&mut self, context: &mut Context<'_>) {
+    pub(crate) fn release_unacked_deliveries(&mut self, context: &mut Context<'_>) {
         let all = self.unacked.0.take();
         let mut tail = Vec::new();
         for subject in all.iter().flat_map(|it| it.iter().flatten()) {

@@ -6,7 +6,7 @@
 //! are checked, after the mappings.
 
 use super::ConnectedUser;
-use crate::grants::{Attempt, Judge, Outlet, Refusal, Ruling, Stop, api_of, without_domain};
+use crate::grants::{Attempt, GrantDecision, Judge, Outlet, Refusal, Stop, api_of, without_domain};
 use crate::session::role::Context;
 use crate::session::settings::Settings;
 use bytes::Bytes;
@@ -55,7 +55,7 @@ impl ConnectedUser {
     /// Starts any JetStream lookup that is needed to authorize a message, whose subject is not
     /// mapped yet. Returns whether the message must wait for the result.
     #[inline(never)]
-    pub(in crate::session) fn asks_first(
+    pub(in crate::session) fn needs_lookup_first(
         &mut self,
         attempt: Attempt<'_>,
         context: &mut Context<'_>,
@@ -98,7 +98,7 @@ impl ConnectedUser {
     }
 
     /// Stores the result of a lookup. A result for other permissions or another account is dropped.
-    pub(in crate::session) fn hear_finding(&mut self, inquiry: Inquiry, finding: Finding) {
+    pub(in crate::session) fn handle_lookup_result(&mut self, inquiry: Inquiry, finding: Finding) {
         let is_own = inquiry.account == self.account();
         if let Some(granted) = self.granted.as_deref_mut().filter(|_| is_own)
             && Arc::ptr_eq(granted.shared_permissions(), &inquiry.permissions)
@@ -128,7 +128,11 @@ impl ConnectedUser {
     }
 
     /// Authorizes a message, and caches any resulting pass.
-    fn judge(&mut self, attempt: Attempt<'_>, context: &mut Context<'_>) -> Result<Ruling, Stop> {
+    fn judge(
+        &mut self,
+        attempt: Attempt<'_>,
+        context: &mut Context<'_>,
+    ) -> Result<GrantDecision, Stop> {
         let id = self.account();
         let now = context.now;
         let granted = self.granted.as_deref_mut().expect("it has grants");
@@ -140,7 +144,7 @@ impl ConnectedUser {
             .ok_or(Stop::Refuse(CLUSTER_NOT_AVAILABLE))?;
         let grants = permissions.grants().expect("it has grants");
         let is_read = attempt.subject.starts_with(b"$JS.");
-        let steps = permissions.price_of_publish() + account.services.price() + price::ERROR;
+        let steps = permissions.publish_check_cost() + account.services.price() + price::ERROR;
         let bytes = attempt.headers.len() + if is_read { attempt.body.len() } else { 0 };
         (context.router)
             .charge(steps + grants.entries.len() * price::NODE + bytes * price::JSON_BYTE);
@@ -160,7 +164,7 @@ impl ConnectedUser {
         if attempt.subject.starts_with(b"$JS.ACK.") || attempt.subject.starts_with(b"$JS.FC.") {
             state.ack_route = judge.ack_route();
         }
-        let Ruling::Pass(pass, topic) = ruling else {
+        let GrantDecision::Pass(pass, topic) = ruling else {
             return Ok(ruling);
         };
         state.passes.add(pass, now);
@@ -168,7 +172,7 @@ impl ConnectedUser {
         if let Some(topic) = topic.filter(|topic| facts.take_renewal(id, topic, now)) {
             self.inquire(topic, Purpose::Renewal, context);
         }
-        Ok(Ruling::Route)
+        Ok(GrantDecision::Route)
     }
 
     /// Rejects, answers or rewrites messages that the grants do not allow unchanged. Returns
@@ -195,10 +199,10 @@ impl ConnectedUser {
             return true;
         }
         match self.decide(attempt, context) {
-            Ok(Ruling::Route | Ruling::Pass(..)) => {
+            Ok(GrantDecision::Route | GrantDecision::Pass(..)) => {
                 return self.publish_qualified::<TRACED>(uniform, context);
             }
-            Ok(Ruling::Rewrite(body)) => {
+            Ok(GrantDecision::Rewrite(body)) => {
                 let reply = self.qualified_reply(attempt.reply, context);
                 let mut tail = Vec::new();
                 let message = Message::write(
@@ -210,7 +214,7 @@ impl ConnectedUser {
                 );
                 self.publish_allowed::<TRACED>(&UniformBatch::of_one(message), None, context);
             }
-            Ok(Ruling::Answer(body)) => _ = self.answer(attempt.reply, b"", &body, context),
+            Ok(GrantDecision::Answer(body)) => _ = self.answer(attempt.reply, b"", &body, context),
             Err(error) => self.refuse_attempt(attempt, error, context),
         }
         true
@@ -229,14 +233,14 @@ impl ConnectedUser {
         &mut self,
         attempt: Attempt<'_>,
         context: &mut Context<'_>,
-    ) -> Result<Ruling, ApiError> {
+    ) -> Result<GrantDecision, ApiError> {
         let granted = self.granted.as_deref_mut().expect("it has grants");
         let is_response = granted.may_be_response(attempt);
         if is_response
             && attempt.subject.starts_with(b"_")
             && granted.admit_response(attempt.subject, context.now)
         {
-            return Ok(Ruling::Route);
+            return Ok(GrantDecision::Route);
         }
         let error = match self.judge(attempt, context) {
             Ok(ruling) => {
@@ -252,7 +256,7 @@ impl ConnectedUser {
         };
         let granted = self.granted.as_deref_mut().expect("it has grants");
         if is_response && granted.admit_response(attempt.subject, context.now) {
-            Ok(Ruling::Route)
+            Ok(GrantDecision::Route)
         } else {
             Err(error)
         }
@@ -302,7 +306,7 @@ impl ConnectedUser {
         let subject = attempt.subject;
         let is_forbidden = error.code == 403;
         let line = ErrorReply::PublishRefused(subject);
-        context.traces.note_refusal(&error.description);
+        context.traces.record_rejection(&error.description);
         let mut failure = failures::of_error(Outcome::RefusedRequest, &error);
         failure.reason = failure.reason.expected_if(error.code == 404);
         if is_forbidden {

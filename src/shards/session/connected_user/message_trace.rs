@@ -18,7 +18,7 @@ use trunkline_routing::tracing::request::{DESTINATION, DISABLED, TraceRequest};
 use trunkline_routing::tracing::{Connection, Traced};
 
 /// What to do with a message that may ask for a trace.
-enum Treatment {
+enum TraceAction {
     /// There is no valid trace request, so deliver the message unchanged.
     Plain,
     /// Deliver the message with a header that prevents other servers from tracing it.
@@ -42,7 +42,7 @@ impl ConnectedUser {
 
     /// Publishes messages one by one, and traces those that ask for it.
     #[cold]
-    pub(super) fn publish_perhaps_traced(
+    pub(super) fn publish_with_trace_check(
         &mut self,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
@@ -54,12 +54,13 @@ impl ConnectedUser {
             context
                 .router
                 .charge(price::TRACE_HEADER_BYTE * header_bytes);
-            match self.treatment_of(message.headers(), message.subject, message.size(), context) {
-                Treatment::Drop => {}
-                Treatment::Plain if !may_be_traced_elsewhere(message.headers(), context) => {
+            match self.trace_action_for(message.headers(), message.subject, message.size(), context)
+            {
+                TraceAction::Drop => {}
+                TraceAction::Plain if !may_be_traced_elsewhere(message.headers(), context) => {
                     self.publish_further::<false>(&one, shared, context);
                 }
-                Treatment::Plain | Treatment::Marked => {
+                TraceAction::Plain | TraceAction::Marked => {
                     let block = headers::with(message.headers(), DESTINATION, DISABLED.as_bytes());
                     let mut tail = Vec::new();
                     let reply = message.reply();
@@ -68,7 +69,7 @@ impl ConnectedUser {
                         Message::write(message.subject, reply, &block, payload, &mut tail);
                     self.publish_further::<false>(&UniformBatch::of_one(message), None, context);
                 }
-                Treatment::Traced(traced) => {
+                TraceAction::Traced(traced) => {
                     let mut one = one;
                     let mut shared = shared;
                     let mut tail = Vec::new();
@@ -118,9 +119,9 @@ impl ConnectedUser {
             return;
         }
         let block = &rest[..header_len.min(rest.len())];
-        if let Treatment::Traced(traced) = self.treatment_of(block, subject, size, context) {
+        if let TraceAction::Traced(traced) = self.trace_action_for(block, subject, size, context) {
             context.traces.begin(*traced, context.now);
-            context.traces.note_refusal("maximum payload exceeded");
+            context.traces.record_rejection("maximum payload exceeded");
             context.traces.end(context.router);
         }
     }
@@ -148,21 +149,21 @@ impl ConnectedUser {
         )
     }
 
-    fn treatment_of(
+    fn trace_action_for(
         &mut self,
         block: &[u8],
         subject: &[u8],
         size: usize,
         context: &mut Context<'_>,
-    ) -> Treatment {
+    ) -> TraceAction {
         let Some(request) = TraceRequest::read(block) else {
-            return Treatment::Plain;
+            return TraceAction::Plain;
         };
         let only = request.is_only();
         let untraced = if only {
-            Treatment::Drop
+            TraceAction::Drop
         } else {
-            Treatment::Plain
+            TraceAction::Plain
         };
         if let Some(account) = request.origin_account() {
             let text = format!(
@@ -171,19 +172,19 @@ impl ConnectedUser {
             );
             self.endpoint.log_seldom(&text, context);
             return if only {
-                Treatment::Drop
+                TraceAction::Drop
             } else {
-                Treatment::Marked
+                TraceAction::Marked
             };
         }
         let account = self.member.rules.account;
         let destination = match &request.destination {
             Some(destination) => destination.clone(),
-            None if may_be_traced_elsewhere(block, context) => return Treatment::Marked,
+            None if may_be_traced_elsewhere(block, context) => return TraceAction::Marked,
             None => match destination_of(account, context) {
-                None => return Treatment::Plain,
+                None => return TraceAction::Plain,
                 Some((destination, sampled)) if sampled => destination,
-                Some(_) => return Treatment::Marked,
+                Some(_) => return TraceAction::Marked,
             },
         };
         if !is_publishable(&destination) {
@@ -199,9 +200,9 @@ impl ConnectedUser {
             self.endpoint.send_error(&error, context);
             let text = format!("Publish Violation - Subject {}", quoted(&destination));
             self.endpoint.log_seldom(&text, context);
-            return Treatment::Drop;
+            return TraceAction::Drop;
         }
-        Treatment::Traced(Box::new(Traced {
+        TraceAction::Traced(Box::new(Traced {
             account,
             destination: self.qualified_inbox(&destination).unwrap_or(destination),
             encoding: request.encoding(),

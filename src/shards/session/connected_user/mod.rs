@@ -74,7 +74,7 @@ impl ConnectedUser {
         if let Some(user) = self.profile.token_user() {
             self.member.rules.keep_to(user);
         }
-        self.make_room_for_stamp(settings);
+        self.reserve_stamp_bytes(settings);
         // New imports and mappings may route subjects differently, so drop the passes.
         if let Some(state) = self.granted.as_mut().and_then(|it| it.grants.as_mut()) {
             state.passes = Default::default();
@@ -116,7 +116,7 @@ impl ConnectedUser {
         if let Some(user) = self.profile.token_user() {
             self.member.rules.keep_to(user);
         }
-        self.make_room_for_stamp(context.settings);
+        self.reserve_stamp_bytes(context.settings);
         if self.member.is_counted {
             events::report_account_change(self, true, context);
         }
@@ -130,7 +130,7 @@ impl ConnectedUser {
     }
 
     /// Fails if the client or its subscriptions exceed the current limits.
-    pub(super) fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Handled {
+    pub(super) fn enforce_limits(&mut self, context: &mut Context<'_>) -> Handled {
         // When a JWT lowers the limit, the newest clients are closed. No shard knows which those
         // are, so the system services choose them.
         let is_chosen_elsewhere = context.settings.system.is_some()
@@ -240,7 +240,7 @@ impl ConnectedUser {
                 context.router.interest.hide_shown(id.slot);
             }
             if granted.permissions().hidden().is_some() {
-                context.router.interest.outdate_all();
+                context.router.interest.invalidate_all_answers();
             }
         }
     }
@@ -320,7 +320,7 @@ impl ConnectedUser {
     /// Closes the connection if its certificate's key is not pinned.
     ///
     /// nats-server intends to do this after a reload too, but compares with the old pins.
-    pub(super) fn compare_key(&self, context: &mut Context<'_>) -> Handled {
+    pub(super) fn check_pinned_key(&self, context: &mut Context<'_>) -> Handled {
         let pinned = context.settings.pinned_keys(self.endpoint.kind);
         let (Some(pinned), Some(secured)) = (pinned, self.profile.secured()) else {
             return Ok(());
@@ -344,7 +344,7 @@ impl ConnectedUser {
         permissions: &Permissions,
         context: &mut Context<'_>,
     ) -> bool {
-        let steps = permissions.price_of_subscribe() + permissions.price_of_overlap();
+        let steps = permissions.subscribe_check_cost() + permissions.overlap_check_cost();
         context.router.charge(price::LOOK_UP + steps);
         let interest = &context.router.interest;
         // The subscription may have had its last delivery in the meantime, and its ID may have been

@@ -32,11 +32,11 @@ impl ConnectedUser {
         if self.member.rules.stamps_sender && !needs_no_stamp(&uniform.first) {
             return self.publish_stamped(uniform, context);
         }
-        self.publish_as_it_is(uniform, shared, context);
+        self.publish_without_stamping(uniform, shared, context);
     }
 
     #[inline(always)]
-    pub(super) fn publish_as_it_is(
+    pub(super) fn publish_without_stamping(
         &mut self,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
@@ -79,7 +79,7 @@ impl ConnectedUser {
             if self.member.rules.has_mqtt && self.publish_for_devices(uniform, context) {
                 return;
             } else if self.may_ask_for_trace(uniform) {
-                return self.publish_perhaps_traced(uniform, shared, context);
+                return self.publish_with_trace_check(uniform, shared, context);
             }
         }
         self.publish_further::<false>(uniform, shared, context);
@@ -125,7 +125,7 @@ impl ConnectedUser {
                 Mapped::Nowhere => Vec::new(),
             };
             trace_mapping(&self.endpoint, uniform.first.subject, &subject, context);
-            context.traces.note_mapping(&subject);
+            context.traces.record_mapping(&subject);
             let first = Message {
                 subject: &subject,
                 ..uniform.first
@@ -180,7 +180,7 @@ impl ConnectedUser {
             self.route(uniform, shared, context)
         };
         if !reached && message.reply_len > 0 {
-            self.answer_unheard(message, context);
+            self.handle_no_responders(message, context);
         }
     }
 
@@ -265,7 +265,7 @@ impl ConnectedUser {
             return false;
         }
         let error = ErrorReply::PublishRefused(subject);
-        context.traces.note_refusal(&error.text());
+        context.traces.record_rejection(&error.text());
         for done in 1..=uniform.count {
             self.endpoint.send_error(&error, context);
             let text = format!("Publish Violation - Subject {}", quoted(subject));
@@ -288,7 +288,7 @@ impl ConnectedUser {
             let text = format!("Publish Violation - Subject {}", quoted(subject));
             self.endpoint.log_seldom(&text, context);
             let error = ErrorReply::PublishRefused(subject);
-            context.traces.note_refusal(&error.text());
+            context.traces.record_rejection(&error.text());
             self.endpoint.send_error(&error, context);
             return true;
         }
@@ -298,19 +298,19 @@ impl ConnectedUser {
             let text = format!("Publish Violation - Reply {}", quoted(reply));
             self.endpoint.log_seldom(&text, context);
             let error = ErrorReply::ReplyReserved(reply);
-            context.traces.note_refusal(&error.text());
+            context.traces.record_rejection(&error.text());
             self.endpoint.send_error(&error, context);
         } else if services::is_measured(subject) {
-            self.introduce_as_responder(subject, context);
+            self.identify_responder(subject, context);
         } else if subject.starts_with(b"$JS.") && !subject.starts_with(b"$JS.ACK.") {
-            self.introduce_as_requester(subject, context);
+            self.identify_requester(subject, context);
         }
         is_reserved
     }
 
     /// Identifies the responder of a response whose latency is measured, possibly on another shard.
     #[cold]
-    fn introduce_as_responder(&self, subject: &[u8], context: &mut Context<'_>) {
+    fn identify_responder(&self, subject: &[u8], context: &mut Context<'_>) {
         let settings = context.settings;
         let status = context.status;
         let describe = |detail| self.info(detail, settings, status);
@@ -332,7 +332,7 @@ impl ConnectedUser {
 
     /// Handles a request that reached no subscription.
     #[cold]
-    pub(super) fn answer_unheard(&self, message: &Message<'_>, context: &mut Context<'_>) {
+    pub(super) fn handle_no_responders(&self, message: &Message<'_>, context: &mut Context<'_>) {
         let is_for_streams = message.subject.starts_with(b"$JS.");
         if is_for_streams && self.refuse_without_jetstream(message, context) {
             return;

@@ -13,7 +13,7 @@ use trunkline_base::budget::Budget;
 use trunkline_base::subject::is_pedantic_publish;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::parser::Limits;
-use trunkline_protocols::protocol::publish_batch::{OfClient, PublishBatchReader};
+use trunkline_protocols::protocol::publish_batch::{ClientVerbs, PublishBatchReader};
 use trunkline_routing::router::PublishBatchTaken;
 use trunkline_routing::tracing::request::TraceRequest;
 
@@ -80,7 +80,7 @@ impl ConnectedUser {
         let router = &mut *context.router;
         let memo = &mut self.member.memo;
         let publisher = publisher(&self.endpoint, rules.account, options.echo, memo, router);
-        let reader = PublishBatchReader::new(bytes, OfClient, limits);
+        let reader = PublishBatchReader::new(bytes, ClientVerbs, limits);
         router.publish_batch(publisher, subject, reader, admits)
     }
 }

@@ -10,7 +10,7 @@ use trunkline_base::bytes::count_dots;
 use trunkline_jetstream::consumer::read_ack;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::parser::Limits;
-use trunkline_protocols::protocol::publish_batch::{OfClient, PublishBatchReader, offsets};
+use trunkline_protocols::protocol::publish_batch::{ClientVerbs, PublishBatchReader, offsets};
 use trunkline_routing::router::PublishBatchTaken;
 
 const ACK: &[u8] = b"$JS.ACK.";
@@ -59,7 +59,7 @@ impl ConnectedUser {
         if !granted.grants.as_ref()?.is_own_inbox(reply) {
             context
                 .router
-                .charge(granted.permissions().price_of_publish());
+                .charge(granted.permissions().publish_check_cost());
             if granted.may_answer(reply)
                 && context
                     .router
@@ -148,7 +148,7 @@ impl ConnectedUser {
         let mut copy = Vec::with_capacity(2 * PUBLISH_BATCH_BYTES);
         let mut ends = Vec::new();
         let mut start = 0;
-        for (message, place) in PublishBatchReader::new(bytes, OfClient, limits) {
+        for (message, place) in PublishBatchReader::new(bytes, ClientVerbs, limits) {
             let inbox = state.inbox.parts(message.reply());
             if copy.len() > PUBLISH_BATCH_BYTES
                 || !granted.has_pass((&message).into())
@@ -176,7 +176,7 @@ impl ConnectedUser {
             start = end;
         }
         context.router.charge(copy.len() / price::COPIED);
-        let Some((first, _)) = PublishBatchReader::new(&copy, OfClient, limits).next() else {
+        let Some((first, _)) = PublishBatchReader::new(&copy, ClientVerbs, limits).next() else {
             return PublishBatchTaken::default();
         };
         let taken = self.route_publish_batch((&copy, first.subject), limits, context);

@@ -24,8 +24,8 @@ pub(in crate::session) fn needs_no_stamp(message: &Message<'_>) -> bool {
 
 impl ConnectedUser {
     /// Reduces the payload limit in the user's new rules by the size of the stamp.
-    pub(super) fn make_room_for_stamp(&mut self, settings: &Settings) {
-        let is_trusted = self.endpoint.kind.is_leaf() && self.is_meant_as_leaf(settings);
+    pub(super) fn reserve_stamp_bytes(&mut self, settings: &Settings) {
+        let is_trusted = self.endpoint.kind.is_leaf() && self.is_configured_as_leaf(settings);
         let rules = &mut self.member.rules;
         rules.stamps_sender &= !is_trusted;
         if rules.stamps_sender {
@@ -36,7 +36,7 @@ impl ConnectedUser {
 
     /// Whether the operator explicitly configured this user as a leaf node, which may therefore
     /// name other senders. Any user can log in on a leaf node port that has no users of its own.
-    fn is_meant_as_leaf(&self, settings: &Settings) -> bool {
+    fn is_configured_as_leaf(&self, settings: &Settings) -> bool {
         let own_users = settings
             .options
             .leafnodes
@@ -82,7 +82,7 @@ impl ConnectedUser {
             context.router.charge(price::OPERATION + steps);
             let message =
                 Message::write(own.subject, own.reply(), &headers, own.payload(), &mut tail);
-            self.publish_as_it_is(&UniformBatch::of_one(message), None, context);
+            self.publish_without_stamping(&UniformBatch::of_one(message), None, context);
             if context.router.holds_back(uniform, done) {
                 break;
             }

@@ -16,7 +16,7 @@ use trunkline_routing::services::Requester;
 
 impl ConnectedUser {
     /// Describes this client to the streams, if they will report its request to `subject`.
-    pub(super) fn introduce_as_requester(&self, subject: &[u8], context: &mut Context<'_>) {
+    pub(super) fn identify_requester(&self, subject: &[u8], context: &mut Context<'_>) {
         let account = self.member.rules.account;
         let router = &mut *context.router;
         if may_be_audited(subject)

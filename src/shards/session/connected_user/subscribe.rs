@@ -21,7 +21,7 @@ impl ConnectedUser {
         let granted = self.granted.as_ref().map(|granted| granted.permissions());
         context
             .router
-            .charge(granted.map_or(0, Permissions::price_of_subscribe));
+            .charge(granted.map_or(0, Permissions::subscribe_check_cost));
         if queue == SYSTEM_QUEUE
             || subject.starts_with(PRIVATE_PREFIX.as_bytes())
             || granted.is_some_and(|permissions| !permissions.may_subscribe(subject, queue))
@@ -41,7 +41,7 @@ impl ConnectedUser {
         }
         if let Some(granted) = self.granted.as_ref().filter(|granted| !granted.hides_shown) {
             let permissions = granted.permissions();
-            context.router.charge(permissions.price_of_overlap());
+            context.router.charge(permissions.overlap_check_cost());
             if permissions.overlaps_hidden(subject, queue) {
                 self.hide_shown(context);
             }

@@ -24,7 +24,7 @@ impl JetStreamSession {
     /// Tells all shards which replicas were added or removed here. Each shard learns of an incoming
     /// stream before it switches, so all frames for the old shard arrive before the stream leaves.
     #[inline]
-    pub(super) fn tell_places(&mut self, context: &mut Context<'_>) {
+    pub(super) fn announce_replica_placement(&mut self, context: &mut Context<'_>) {
         while let Some((stream, is_here)) = self.jetstream.poll_placed() {
             ReplicaLinks::place(self.account, stream, is_here, context);
         }

@@ -37,11 +37,11 @@ use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::consumer::{Interest, Moment};
-use trunkline_jetstream::file_work::WalNews;
+use trunkline_jetstream::file_work::WalEvent;
 use trunkline_jetstream::host::{HostMessage, Inherited, JetStreamAccount, Output, Purging};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
-use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TappedStream};
+use trunkline_log::tap::{Chunk, TapError, TapRequest, TappedStream};
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::interest::{Scope, SubscriptionId};
 use trunkline_routing::router::{Origin, Router};
@@ -178,7 +178,7 @@ impl Interest for Clients<'_> {
     fn has_further_recipient(&mut self, subject: &[u8]) -> bool {
         self.router
             .interest
-            .is_heard_widely(Scope::published(self.account), subject)
+            .has_wide_interest(Scope::published(self.account), subject)
     }
 
     fn exists_in_system(&mut self, subject: &[u8]) -> bool {
@@ -203,7 +203,7 @@ impl Interest for Clients<'_> {
                 || self
                     .router
                     .interest
-                    .is_heard_in_group(scope, subject, group))
+                    .has_group_interest(scope, subject, group))
     }
 }
 
@@ -325,7 +325,7 @@ impl JetStreamSession {
         stream: StreamId,
         request: TapRequest,
         context: &mut Context<'_>,
-    ) -> Result<Chunk, TapRefusal> {
+    ) -> Result<Chunk, TapError> {
         self.intake.fall_behind();
         self.jetstream
             .answer_tap(stream, request, self.time(context))
@@ -353,7 +353,7 @@ impl JetStreamSession {
             self.jetstream
                 .poll_shard_outputs(|output| carry_out(output, port, own, context));
             self.jetstream.rest();
-            return self.give_out_files(context);
+            return self.submit_file_requests(context);
         }
         let time = self.time(context);
         loop {
@@ -371,7 +371,7 @@ impl JetStreamSession {
                 break;
             }
         }
-        self.give_out_files(context);
+        self.submit_file_requests(context);
         let streams = Streams {
             jetstream: &mut self.jetstream,
             account: self.account,
@@ -390,7 +390,7 @@ impl JetStreamSession {
 
     /// Applies subscription changes, and then sends the streams' outgoing messages.
     fn speak(&mut self, context: &mut Context<'_>) {
-        self.tell_places(context);
+        self.announce_replica_placement(context);
         let port = &mut self.port;
         let own = (self.account, self.endpoint.id.slot);
         let mut messages = self
@@ -413,7 +413,7 @@ impl JetStreamSession {
         self.send_frames(context);
     }
 
-    fn give_out_files(&mut self, context: &mut Context<'_>) {
+    fn submit_file_requests(&mut self, context: &mut Context<'_>) {
         let id = self.endpoint.id;
         let requests = &mut context.requests.wal;
         self.jetstream
@@ -434,7 +434,7 @@ fn carry_out(
         Output::Warning(line) => {
             context
                 .log
-                .add_seldom(context.now, Level::Warn, &line, line.clone());
+                .add_rate_limited(context.now, Level::Warn, &line, line.clone());
         }
         Output::Debug(line) => context.log.debug(|| line),
         Output::Notice(line) => context.log.add(Level::Info, line),
@@ -507,7 +507,7 @@ impl Role for JetStreamSession {
     fn stop(&mut self, context: &mut Context<'_>) {
         self.jetstream.stop();
         self.intake.fall_behind();
-        self.give_out_files(context);
+        self.submit_file_requests(context);
     }
 
     fn file_done(&mut self, done: FileDone, _context: &mut Context<'_>) -> Handled {
@@ -516,7 +516,7 @@ impl Role for JetStreamSession {
         Ok(())
     }
 
-    fn hear_wal(&mut self, stream: StreamId, news: WalNews) {
+    fn hear_wal(&mut self, stream: StreamId, news: WalEvent) {
         self.jetstream.hear_wal(stream, news);
         self.intake.fall_behind();
     }

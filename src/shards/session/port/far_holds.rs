@@ -22,7 +22,7 @@ pub(in crate::session) const HOLDS: InterestId = InterestId(0);
 pub(super) type Due = (InterestId, Option<u64>);
 
 impl Port {
-    pub(in crate::session) fn listen_for_holds(&mut self, context: &mut Context<'_>) {
+    pub(in crate::session) fn subscribe_to_hold_notices(&mut self, context: &mut Context<'_>) {
         let id = HOLDS;
         let pattern = SUBJECT.into();
         self.change_interest(&InterestChange::AddInSystem { id, pattern }, context);
@@ -44,7 +44,7 @@ impl Port {
 }
 
 /// Applies another server's notice, and forwards it to the other shards that have links.
-pub(in crate::session) fn take_hold(notice: &[u8], context: &mut Context<'_>) {
+pub(in crate::session) fn handle_hold_notice(notice: &[u8], context: &mut Context<'_>) {
     let Some(notice) = read(notice, context) else {
         return;
     };
@@ -53,7 +53,7 @@ pub(in crate::session) fn take_hold(notice: &[u8], context: &mut Context<'_>) {
         let copy = Box::new(notice.clone());
         router.lanes.send_host_message(shard, notice.account, copy);
     }
-    context.router.hold_for_far_stream(notice);
+    context.router.apply_remote_hold(notice);
 }
 
 fn read(mut rest: &[u8], context: &Context<'_>) -> Option<HoldNotice> {

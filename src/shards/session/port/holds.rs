@@ -87,7 +87,7 @@ struct Far {
 
 /// Whether a message came from another server that can hold its publisher.
 #[inline]
-pub(super) fn is_far(sender: Sender, context: &Context<'_>) -> bool {
+pub(super) fn is_remote_publisher(sender: Sender, context: &Context<'_>) -> bool {
     sender.origin() == Origin::Link && context.settings.options.cluster.is_some()
 }
 
@@ -142,7 +142,7 @@ impl Holds {
         });
         behind.observe(waiting, now);
         context.router.charge(price::LOOK_UP);
-        if !behind.is_stuck && is_far(burst.sender, context) {
+        if !behind.is_stuck && is_remote_publisher(burst.sender, context) {
             behind.far.get_or_insert_default();
         }
         if !behind.is_stuck && behind.feeders.add(burst.sender, burst.bytes) {
@@ -173,7 +173,7 @@ impl Holds {
             }
             // Other servers count the bytes of the messages themselves.
             let room = has_caught_up.then(|| (mark - behind.waiting) / receiver.weight(*id));
-            next = next.min(behind.review_far(room, now, |credit| {
+            next = next.min(behind.update_remote_hold(room, now, |credit| {
                 self.notices.push((*id, credit));
             }));
             if behind.feeders.is_empty() {
@@ -203,7 +203,12 @@ impl Holds {
 impl Behind {
     /// Sends any due notice to other servers. `room` is the stream's free capacity if it has caught
     /// up. Returns when this is next due.
-    fn review_far(&mut self, room: Option<u64>, now: Now, tell: impl FnOnce(Option<u64>)) -> Now {
+    fn update_remote_hold(
+        &mut self,
+        room: Option<u64>,
+        now: Now,
+        tell: impl FnOnce(Option<u64>),
+    ) -> Now {
         let Some(far) = &mut self.far else {
             return Now::NEVER;
         };

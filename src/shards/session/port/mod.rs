@@ -20,7 +20,7 @@ mod outlet;
 use super::failures;
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
-use holds::{Holds, is_far};
+use holds::{Holds, is_remote_publisher};
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -37,7 +37,7 @@ use trunkline_routing::router::{
 };
 use trunkline_routing::services::is_for_jetstream;
 
-pub(super) use far_holds::{HOLDS, take_hold};
+pub(super) use far_holds::{HOLDS, handle_hold_notice};
 pub(super) use message_batch::SinkRun;
 
 /// The connection of a socketless session to its account.
@@ -161,7 +161,8 @@ impl Port {
                         .note(ended, &batch, from..index, receiver, context);
                 }
                 span.get_or_insert((id, index));
-                let can_be_held = sender.origin() == Origin::Client || is_far(sender, context);
+                let can_be_held =
+                    sender.origin() == Origin::Client || is_remote_publisher(sender, context);
                 let is_paced = can_be_held && !self.holds.is_stuck(id);
                 let mut rest = SinkRun::behind(&batch, index);
                 give(&message, &mut rest, is_paced, receiver, context);

@@ -1,7 +1,7 @@
 //! Publishes the outgoing messages of the streams behind a port. *Hot path.*
 
 use super::{Port, is_for_session_stores, is_reserved};
-use crate::session::client::mqtt::agent::is_for_api_answers;
+use crate::session::client::mqtt::agent::is_api_response_subject;
 use crate::session::failures;
 use crate::session::role::Context;
 use trunkline_base::budget::price;
@@ -42,13 +42,13 @@ impl Outlet for PortOutlet<'_, '_> {
         let services = &mut *self.context.services;
         let port = &mut *self.port;
         let to = message.to;
-        if is_for_session_stores(to) && !message.is_of_service && !is_for_api_answers(to) {
+        if is_for_session_stores(to) && !message.is_of_service && !is_api_response_subject(to) {
             router.counters.dropped_no_interest += 1;
             self.count(failures::misaddressed(to));
             return false;
         }
         let own = (port.account, port.id.slot);
-        if is_reserved(to) || services.takes_refusal(router, own, to, message.headers) {
+        if is_reserved(to) || services.intercepts_refusal(router, own, to, message.headers) {
             return false;
         }
         let tail = Parts {
@@ -102,7 +102,7 @@ impl PortOutlet<'_, '_> {
             echo: true,
             memo: &mut port.memo,
         };
-        match router.publish_unasked(publisher, message, shown) {
+        match router.publish_for_stream(publisher, message, shown) {
             Published::Delivered => true,
             Published::Undelivered => false,
             Published::Imported => {

@@ -30,11 +30,11 @@ use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_consensus::PeerLiveness;
 use trunkline_consensus::link::Sink;
-use trunkline_routing::links::{Family, LinkNews, ReplicaLinkFacts};
+use trunkline_routing::links::{Family, LinkEvent, ReplicaLinkInfo};
 use trunkline_routing::router::Outboxes;
 use watch::{Finding, Timeouts, Watch};
 
-pub(crate) use places::ShardNews;
+pub(crate) use places::ReplicaLinkMessage;
 pub use table::{ReplicaLinkCounts, ReplicaLinks};
 
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl ReplicaLink {
     /// Creates a link whose outbox is open. Frames use it immediately.
     pub(super) fn new(
         id: ConnectionId,
-        facts: ReplicaLinkFacts,
+        facts: ReplicaLinkInfo,
         context: &mut Context<'_>,
     ) -> ReplicaLink {
         let now = context.now;
@@ -184,7 +184,7 @@ impl Role for ReplicaLink {
         let requests = &mut *context.requests;
         requests.replica_links.remove(self.endpoint.id, context.now);
         let was_silent = reason.is_silence();
-        let news = LinkNews::Ended { was_silent };
+        let news = LinkEvent::Ended { was_silent };
         requests.links.push((self.endpoint.number, news));
         let name = &self.server_name;
         let text = format!("Replica link closed: {reason} - Remote: {name}");

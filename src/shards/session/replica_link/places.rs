@@ -13,7 +13,7 @@ use trunkline_consensus::{Frame, Peer};
 /// A host message between the replica links of two shards, sent with the stream's account.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are frames")]
-pub(crate) enum ShardNews {
+pub(crate) enum ReplicaLinkMessage {
     /// A frame that arrived on a shard that does not host its stream.
     Frame(Address, Frame),
     Placed {
@@ -69,7 +69,7 @@ impl Places {
 
     /// The link for a Raft snapshot, which is fixed by its first chunk because chunks must stay in
     /// order.
-    pub(super) fn way_of_copy(
+    pub(super) fn link_for_snapshot(
         &mut self,
         (stream, peer): (u64, Peer),
         copy: u64,

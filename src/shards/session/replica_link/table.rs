@@ -9,7 +9,7 @@
 //!   timer.
 
 use super::Outbox;
-use super::places::{Places, ShardNews};
+use super::places::{Places, ReplicaLinkMessage};
 use super::watch::Timer;
 use crate::session::role::Context;
 use std::collections::{BTreeMap, VecDeque};
@@ -20,7 +20,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_consensus::link::{Address, Arrival, Channel, Malformed};
 use trunkline_consensus::{Body, Frame, Peer, PeerLiveness, SnapshotStep};
-use trunkline_routing::links::{LinkNews, ReplicaLinkFacts};
+use trunkline_routing::links::{LinkEvent, ReplicaLinkInfo};
 use trunkline_routing::router::{Outboxes, Router};
 
 #[derive(Debug, Default)]
@@ -75,7 +75,7 @@ const ASK_PAUSE_MIN: Duration = Duration::from_millis(250);
 const ASK_PAUSE_MAX: Duration = Duration::from_secs(4);
 /// A Raft snapshot stays on its initial path, so none starts for this long, while the link may be
 /// about to open.
-const COPY_WAIT: Duration = Duration::from_millis(300);
+const SNAPSHOT_LINK_WAIT: Duration = Duration::from_millis(300);
 
 impl ReplicaLinks {
     /// Sends a frame of one of this shard's streams. Returns the frame if it must take the route
@@ -101,13 +101,13 @@ impl ReplicaLinks {
             let waited = now.since(missing.since);
             if missing.ask_at <= now {
                 missing.ask_at = now.after(waited.clamp(ASK_PAUSE_MIN, ASK_PAUSE_MAX));
-                let news = LinkNews::ReplicaLinkWanted(peer.0, [here, wanted]);
+                let news = LinkEvent::ReplicaLinkWanted(peer.0, [here, wanted]);
                 context.requests.links.push((ClientNumber(0), news));
             }
             // The leader repeats its offer.
             if let Body::Snapshot(_, SnapshotStep::Offer { .. } | SnapshotStep::Accept { .. }) =
                 frame.body
-                && waited < COPY_WAIT
+                && waited < SNAPSHOT_LINK_WAIT
             {
                 return None;
             }
@@ -115,7 +115,9 @@ impl ReplicaLinks {
         }
         if let Body::Snapshot(copy, SnapshotStep::Piece { .. }) = frame.body {
             let best = way.map(|place| links.open[place].id);
-            let kept = links.places.way_of_copy((to.stream, peer), copy, best);
+            let kept = links
+                .places
+                .link_for_snapshot((to.stream, peer), copy, best);
             way = kept.and_then(|id| links.place_of(id).or(way));
         }
         let Some(link) = way.map(|place| &mut links.open[place]) else {
@@ -149,7 +151,7 @@ impl ReplicaLinks {
         let count = context.router.lanes.peers().count() + 1;
         let all = (0..=u8::MAX).take(count).map(ShardId);
         for other in all.filter(|other| *other != shard) {
-            let news = ShardNews::Placed {
+            let news = ReplicaLinkMessage::Placed {
                 stream,
                 shard,
                 is_there,
@@ -160,10 +162,10 @@ impl ReplicaLinks {
     }
 
     /// Handles a message from another shard.
-    pub(crate) fn hear(&mut self, account: AccountId, news: ShardNews) {
+    pub(crate) fn hear(&mut self, account: AccountId, news: ReplicaLinkMessage) {
         match news {
-            ShardNews::Frame(to, frame) => self.arrived.push_back((account, to, frame)),
-            ShardNews::Placed {
+            ReplicaLinkMessage::Frame(to, frame) => self.arrived.push_back((account, to, frame)),
+            ReplicaLinkMessage::Placed {
                 stream,
                 shard,
                 is_there,
@@ -203,7 +205,7 @@ impl ReplicaLinks {
                         Some((account, shard)) => {
                             self.counts.frames_passed_on += 1;
                             link.channel.redirect(to.stream, shard.0, &mut outbox);
-                            let news = Box::new(ShardNews::Frame(to, frame));
+                            let news = Box::new(ReplicaLinkMessage::Frame(to, frame));
                             router.lanes.send_host_message(shard, account, news);
                         }
                         // The local meta group does not know the stream yet. Its leader will retry.
@@ -234,7 +236,7 @@ impl ReplicaLinks {
     pub(super) fn add(
         &mut self,
         id: ConnectionId,
-        facts: &ReplicaLinkFacts,
+        facts: &ReplicaLinkInfo,
         budget: u64,
         now: Now,
     ) -> Rc<Timer> {

@@ -49,7 +49,7 @@ impl Route {
 
     /// Applies or withdraws the set-aside subscriptions after a reload has disabled or enabled
     /// JetStream.
-    pub(super) fn review_fronts(&mut self, context: &mut Context<'_>) {
+    pub(super) fn reapply_api_subscriptions(&mut self, context: &mut Context<'_>) {
         let all = self.fronts.clone();
         for (name, patterns) in all
             .iter()

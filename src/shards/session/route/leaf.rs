@@ -32,15 +32,15 @@ use trunkline_protocols::protocol::route::parser::RouteError;
 use trunkline_protocols::protocol::route::{Announced, Groups, marks};
 use trunkline_protocols::protocol::sender;
 use trunkline_routing::auth::Permissions;
-use trunkline_routing::links::{LinkKind, LinkNews};
+use trunkline_routing::links::{LinkEvent, LinkKind};
 use trunkline_routing::router::relay::{interest_updates, message_origin};
 use trunkline_routing::router::{
-    API_GROUP_PREFIX, ApiTurn, LOOP_PREFIX, LeafPolicy, LinkTerms, Router, SystemApi,
+    API_GROUP_PREFIX, ApiTurn, LOOP_PREFIX, LeafPolicy, LinkPolicy, Router, SystemApi,
     link_directory,
 };
 
 /// Redial delay after a configuration error, which will not be fixed within a second.
-pub(super) const DIAL_AFTER_FAULT: Duration = Duration::from_secs(30);
+pub(super) const REDIAL_AFTER_CONFIG_ERROR: Duration = Duration::from_secs(30);
 /// A link that closes within this time after an `-ERR` is assumed to have closed for that error.
 const ERROR_EXPLAINS_FOR: Duration = Duration::from_secs(2);
 const ERROR_BYTES_MAX: usize = 1024;
@@ -107,7 +107,7 @@ impl Route {
         &mut self,
         origin: &Arc<[u8]>,
         context: &mut Context<'_>,
-    ) -> Result<(LinkTerms, Now), CloseReason> {
+    ) -> Result<(LinkPolicy, Now), CloseReason> {
         let name = self.facts.share.pinned_account().unwrap_or_default();
         let accounts = &context.settings.accounts;
         let Some(account) = accounts.named(name.as_bytes()) else {
@@ -128,7 +128,7 @@ impl Route {
         Ok((self.leaf_terms(context.settings), opened_at))
     }
 
-    fn leaf_terms(&self, settings: &Settings) -> LinkTerms {
+    fn leaf_terms(&self, settings: &Settings) -> LinkPolicy {
         let granted = self
             .leaf
             .as_ref()
@@ -158,7 +158,7 @@ impl Route {
         let remotes = leafnodes
             .filter(|_| system_api == SystemApi::Asks)
             .flat_map(|own| &own.remotes);
-        LinkTerms {
+        LinkPolicy {
             permissions,
             border: Some(LeafPolicy {
                 shares_jetstream: default.is_some_and(String::is_empty),
@@ -229,13 +229,13 @@ impl Route {
         }
         if self.facts.is_dialled {
             // The `CONNECT` carried the server's limit, but the account's may be lower.
-            self.tell_size_limit(context.settings.payload_max, context);
+            self.send_size_limit(context.settings.payload_max, context);
         }
         renew_implicit_interest(account, context.settings, context.router);
     }
 
     /// Tells a leaf node which other servers it can dial, after the cluster has changed.
-    pub(super) fn inform_leaf(&self, context: &mut Context<'_>) -> bool {
+    pub(super) fn send_leaf_info_update(&self, context: &mut Context<'_>) -> bool {
         let is_told = !self.facts.is_dialled && self.stage != Stage::Waiting;
         let leaf = self.leaf.as_ref().filter(|_| is_told);
         let info = leaf.map(|leaf| leaf.client.leaf_info(context));
@@ -357,7 +357,7 @@ impl Route {
         let link = context.router.links.get(self.endpoint.id.slot);
         let terms = link.map(|link| &link.terms);
         let permissions = terms.and_then(|terms| terms.permissions.as_ref());
-        let steps = permissions.map_or(0, |permissions| permissions.price_of_publish());
+        let steps = permissions.map_or(0, |permissions| permissions.publish_check_cost());
         let is_allowed = terms.is_some_and(|terms| terms.imports(account, subject));
         let border = terms.and_then(|terms| terms.border.as_ref());
         let is_for_hub = border.is_some_and(|it| it.carries(SystemApi::Answers, subject));
@@ -445,7 +445,7 @@ impl Route {
         false
     }
 
-    pub(super) fn note_interest_of_leaf(
+    pub(super) fn handle_leaf_interest(
         &mut self,
         account: AccountId,
         announced: Announced<'_>,
@@ -474,7 +474,7 @@ impl Route {
             .map_or(0, |it| {
                 let rules = &it.written().subscribe;
                 let entries = rules.deny.len() + rules.allow.as_ref().map_or(0, Vec::len);
-                it.price_of_subscribe() + entries * price::NODE
+                it.subscribe_check_cost() + entries * price::NODE
             });
         let is_admitted = link.is_some_and(|link| link.terms.admits(account, pattern, queue));
         context.router.charge(steps);
@@ -603,9 +603,9 @@ impl Route {
         }
         leaf.has_old_imported |= !settings
             .accounts
-            .has_streams_like(&before.accounts, account);
+            .has_same_stream_imports(&before.accounts, account);
         let renews_imported = leaf.has_old_imported && self.stage == Stage::Open;
-        self.tell_size_limit(payload_max, context);
+        self.send_size_limit(payload_max, context);
         let terms = self.leaf_terms(settings);
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.terms = terms;
@@ -621,12 +621,16 @@ impl Route {
     /// Handles an `-ERR`. The remote server closes the link itself, unless the error concerns a
     /// single operation, such as a subscription beyond the account's limit.
     #[cold]
-    pub(super) fn hear_error(&mut self, text: &[u8], context: &mut Context<'_>) -> Handled {
+    pub(super) fn handle_remote_error(
+        &mut self,
+        text: &[u8],
+        context: &mut Context<'_>,
+    ) -> Handled {
         context.router.charge(price::ERROR);
         let text = String::from_utf8_lossy(&text[..text.len().min(ERROR_BYTES_MAX)]);
         let why = format!("Leafnode Error {text}");
         if why.contains("Loop detected") {
-            self.give_up(&why, DIAL_AFTER_FAULT, context);
+            self.give_up(&why, REDIAL_AFTER_CONFIG_ERROR, context);
             return Err(CloseReason::ParseError);
         }
         self.endpoint.log_seldom(&why, context);
@@ -641,7 +645,7 @@ impl Route {
         if let Some((why, _)) = error.filter(|(_, at)| context.now.since(*at) < ERROR_EXPLAINS_FOR)
         {
             let wait = pause_after(&why);
-            self.report(LinkNews::Refused { why, wait }, context);
+            self.report(LinkEvent::Refused { why, wait }, context);
         }
         if let Some(leaf) = &mut self.leaf {
             let user = leaf.client.user_mut();
@@ -663,7 +667,7 @@ impl Route {
     pub(super) fn give_up(&self, why: &str, wait: Duration, context: &mut Context<'_>) {
         self.endpoint.log_seldom(why, context);
         let why = why.to_owned();
-        self.report(LinkNews::Refused { why, wait }, context);
+        self.report(LinkEvent::Refused { why, wait }, context);
     }
 }
 
@@ -673,7 +677,7 @@ pub(super) fn pause_after(error: &str) -> Duration {
         .iter()
         .any(|one| error.contains(one));
     if is_lasting {
-        DIAL_AFTER_FAULT
+        REDIAL_AFTER_CONFIG_ERROR
     } else {
         Duration::ZERO
     }

@@ -11,7 +11,7 @@ use trunkline_routing::auth::Permissions;
 use trunkline_routing::interest::{Cursor, Entry};
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::relay::interest_updates;
-use trunkline_routing::router::{LinkTerms, RelayCursor, Router, announcer};
+use trunkline_routing::router::{LinkPolicy, RelayCursor, Router, announcer};
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
@@ -20,7 +20,7 @@ pub(super) struct Listing {
     /// first.
     relayed: Option<RelayCursor>,
     /// After a reload, the terms under which the last list was sent.
-    before: Option<LinkTerms>,
+    before: Option<LinkPolicy>,
     wanted: Wanted,
 }
 
@@ -46,7 +46,7 @@ impl Listing {
     }
 
     /// For a change of what this server imports.
-    pub(super) fn of_imports(before: LinkTerms) -> Listing {
+    pub(super) fn of_imports(before: LinkPolicy) -> Listing {
         Listing {
             before: Some(before),
             wanted: Wanted::NewlyImported,
@@ -76,7 +76,12 @@ impl Listing {
     /// Sends the next pattern over the link. Returns `false` at the end.
     pub(super) fn tell_next(&mut self, slot: Slot, router: &mut Router) -> bool {
         if let Some(cursor) = &mut self.relayed {
-            return interest_updates::tell_relayed_next(router, slot, cursor, self.before.as_ref());
+            return interest_updates::send_next_relayed_interest(
+                router,
+                slot,
+                cursor,
+                self.before.as_ref(),
+            );
         }
         let before = self.before.as_ref();
         let mut steps = 0;
@@ -87,7 +92,7 @@ impl Listing {
             }
             Wanted::NewlyExported(both) => {
                 let [before, now] = &**both;
-                steps += 2 * (before.price_of_subscribe() + now.price_of_subscribe());
+                steps += 2 * (before.subscribe_check_cost() + now.subscribe_check_cost());
                 // nats-server ignores the queue group, and allows more wildcards.
                 let verdicts = |rules: &Permissions| {
                     [&b""[..], entry.queue].map(|queue| rules.may_subscribe(entry.pattern, queue))
@@ -97,7 +102,7 @@ impl Listing {
             }
         };
         let has_more =
-            announcer::tell_link_next(router, slot, &mut self.cursor, before, is_skipped);
+            announcer::send_next_interest(router, slot, &mut self.cursor, before, is_skipped);
         router.charge(steps);
         self.relayed = (!has_more && router.links.relays()).then(RelayCursor::default);
         has_more || self.relayed.is_some()

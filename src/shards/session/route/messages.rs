@@ -52,7 +52,7 @@ impl Route {
             };
             if context.router.links.awaits_answers() {
                 let from = (self.endpoint.id.slot, account);
-                context.router.note_answers(from, first, count);
+                context.router.record_responses(from, first, count);
             }
             let traffic = context
                 .router
@@ -132,7 +132,7 @@ impl Route {
             services.note_arrival(router, account, first.reply());
         }
         if context.settings.system == Some(account) && services.is_half(first.subject) {
-            services.take_half(router, first.payload());
+            services.handle_remote_half(router, first.payload());
             return 1;
         }
         self.dispatch(account, uniform, shared, groups, context)
@@ -202,9 +202,11 @@ impl Route {
         {
             let text = "Persistent MQTT sessions miss the QoS 1 and 2 messages of the other side: \
                         the permissions of this leaf node link do not allow \"$MQTT.>\"";
-            context
-                .log
-                .add_seldom_of_client(context.now, Level::Warn, self.endpoint.line(text));
+            context.log.add_rate_limited_for_client(
+                context.now,
+                Level::Warn,
+                self.endpoint.line(text),
+            );
         }
     }
 
@@ -323,7 +325,7 @@ impl Route {
             services.publish_traced(router, Some(journal), publisher, &message, None, &describe);
             return;
         }
-        if router.publish_unasked(publisher(&mut memo), message, shown) != Published::Imported {
+        if router.publish_for_stream(publisher(&mut memo), message, shown) != Published::Imported {
             return;
         }
         let mut memo = Memo::default();
@@ -358,7 +360,7 @@ impl Route {
         } else if uniform.first.header_len.is_some()
             && traces::may_ask_for_trace(account, uniform, context)
         {
-            self.route_perhaps_traced(account, uniform, shared, groups, context)
+            self.route_with_trace_check(account, uniform, shared, groups, context)
         } else if is_small_reply(uniform)
             && self.route_in_delivery_batch(
                 (account, groups),

@@ -82,13 +82,13 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
 use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp};
 use trunkline_protocols::wire::tls::revocation;
-use trunkline_routing::auth::LoginFault;
+use trunkline_routing::auth::LoginFailure;
 use trunkline_routing::interest::Memo;
-use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
+use trunkline_routing::links::{LinkCloseReason, LinkCommand, LinkEvent, LinkInfo};
 use trunkline_routing::router::relay::{message_origin, reply_routes};
 use trunkline_routing::router::{
-    DeliveryBatch, FOREIGN_VOTES, PublishBatchTries, Router, Touched, Traffic, link_directory,
+    DeliveryBatch, FOREIGN_VOTES, PublishBatchBackoff, Router, Touched, Traffic, link_directory,
     link_move,
 };
 use watch::Watch;
@@ -105,7 +105,7 @@ const FIRST_PING_AFTER: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Route {
     endpoint: Endpoint,
-    facts: LinkFacts,
+    facts: LinkInfo,
     kind: LinkKind,
     stage: Stage,
     leaf: Option<Leaf>,
@@ -154,7 +154,7 @@ enum Stage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteRecord {
     /// Includes the latest round-trip time.
-    pub facts: LinkFacts,
+    pub facts: LinkInfo,
     pub started_at: Now,
     pub active_at: Now,
     pub pending: usize,
@@ -184,25 +184,31 @@ impl RemoteSubscription {
 
 impl Route {
     /// Executes a command from the cluster membership.
-    pub fn follow(&mut self, order: &LinkOrder, context: &mut Context<'_>) -> Handled {
+    pub fn follow(&mut self, order: &LinkCommand, context: &mut Context<'_>) -> Handled {
         match order {
-            LinkOrder::Send(line) => self.send(line, context),
-            LinkOrder::Close(Dismissal::Replaced) => return Err(CloseReason::DuplicateRoute),
-            LinkOrder::Close(Dismissal::Removed) if self.kind != LinkKind::Route => {
+            LinkCommand::Send(line) => self.send(line, context),
+            LinkCommand::Close(LinkCloseReason::Replaced) => {
+                return Err(CloseReason::DuplicateRoute);
+            }
+            LinkCommand::Close(LinkCloseReason::Removed) if self.kind != LinkKind::Route => {
                 self.log(Level::Info, "Removed from the configuration", context);
                 return Err(CloseReason::Reconfigured);
             }
-            LinkOrder::Close(Dismissal::Removed) => return Err(CloseReason::RouteRemoved),
-            LinkOrder::Close(Dismissal::Renamed) => return Err(CloseReason::ClusterNameConflict),
-            LinkOrder::Close(Dismissal::Unauthorized) => {
-                self.log(Level::Error, "authentication error", context);
-                return Err(CloseReason::AuthenticationFailure(LoginFault::Credentials));
+            LinkCommand::Close(LinkCloseReason::Removed) => return Err(CloseReason::RouteRemoved),
+            LinkCommand::Close(LinkCloseReason::Renamed) => {
+                return Err(CloseReason::ClusterNameConflict);
             }
-            LinkOrder::Close(Dismissal::Revoked) => {
+            LinkCommand::Close(LinkCloseReason::Unauthorized) => {
+                self.log(Level::Error, "authentication error", context);
+                return Err(CloseReason::AuthenticationFailure(
+                    LoginFailure::Credentials,
+                ));
+            }
+            LinkCommand::Close(LinkCloseReason::Revoked) => {
                 self.log(Level::Info, revocation::DISCONNECTED, context);
                 return Err(CloseReason::TlsHandshakeFailure);
             }
-            LinkOrder::Close(Dismissal::Unpinned) => {
+            LinkCommand::Close(LinkCloseReason::Unpinned) => {
                 self.log(
                     Level::Info,
                     "Disconnected due to pinned certs reload",
@@ -222,7 +228,7 @@ impl Route {
     ) {
         for account in accounts {
             let name = context.settings.accounts.name(account);
-            self.remote_interest.account_has_come(name);
+            self.remote_interest.handle_account_added(name);
         }
         self.work(context);
     }
@@ -288,19 +294,20 @@ impl Route {
             RouteOp::Messages { account, uniform } => {
                 self.publish(account, &uniform, None, Groups::default(), context);
             }
-            RouteOp::LooseMessage { origin, .. } | RouteOp::Interest(Announced { origin, .. })
+            RouteOp::NonCanonicalMessage { origin, .. }
+            | RouteOp::Interest(Announced { origin, .. })
                 if !origin.is_empty() && self.kind != LinkKind::Route =>
             {
                 return Err(self.refuse("Unknown Protocol Operation", context));
             }
-            RouteOp::LooseMessage {
+            RouteOp::NonCanonicalMessage {
                 origin,
                 account,
                 groups,
                 message,
             } => {
                 let mut tail = std::mem::take(&mut self.tail);
-                let uniform = UniformBatch::of_one(message.tighten(&mut tail));
+                let uniform = UniformBatch::of_one(message.canonicalize_tail(&mut tail));
                 context
                     .router
                     .charge(uniform.first.tail.len() / price::COPIED);
@@ -316,13 +323,15 @@ impl Route {
                 self.pongs_owed += 1;
                 self.answer_ping(context);
             }
-            RouteOp::Pong => self.hear_pong(context),
-            RouteOp::Info(json) => return self.hear_info(json, context),
+            RouteOp::Pong => self.handle_pong(context),
+            RouteOp::Info(json) => return self.handle_remote_info(json, context),
             RouteOp::Ignored => {}
-            RouteOp::Err(text) if self.kind.is_leaf() => return self.hear_error(text, context),
+            RouteOp::Err(text) if self.kind.is_leaf() => {
+                return self.handle_remote_error(text, context);
+            }
             RouteOp::Err(text) => {
                 let text = format!("{} Error {}", self.noun(), String::from_utf8_lossy(text));
-                self.tell_why(&text, context);
+                self.log_close_reason(&text, context);
                 return Err(CloseReason::ParseError);
             }
             RouteOp::Connect(_) => return Err(self.refuse("CONNECT on an open route", context)),
@@ -336,9 +345,9 @@ impl Route {
             // An inbound gateway is never sent messages.
             _ if self.kind == LinkKind::GatewayIn => return Ok(()),
             Some(account) if self.kind.is_leaf() => {
-                self.note_interest_of_leaf(account, announced, context)?
+                self.handle_leaf_interest(account, announced, context)?
             }
-            _ => self.note_interest_of_peer(account, announced, context),
+            _ => self.handle_peer_interest(account, announced, context),
         }
         if let Some(account) =
             account.filter(|_| announced.weight > 0 && announced.queue.is_empty())
@@ -349,7 +358,7 @@ impl Route {
         Ok(())
     }
 
-    fn note_interest_of_peer(
+    fn handle_peer_interest(
         &mut self,
         account: Option<AccountId>,
         announced: Announced<'_>,
@@ -426,7 +435,7 @@ impl Route {
         }
     }
 
-    fn hear_info(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
+    fn handle_remote_info(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
         context.router.charge(price::CONNECT + json.len());
 
         let Ok(info) = serde_json::from_slice::<Box<RouteInfo>>(json) else {
@@ -440,7 +449,7 @@ impl Route {
         if self.info_bytes > INFO_BYTES_MAX {
             return Err(self.refuse("Too many INFO protocols", context));
         }
-        self.hear_size_limit(&info, context);
+        self.handle_size_limit(&info, context);
         let is_own = self.kind == LinkKind::Route && info.server_id == self.facts.server_id;
         if is_own && info.route_acc_add_reqid.is_empty() && info.gateway_cmd == 0 {
             self.facts.import.clone_from(&info.import);
@@ -451,7 +460,7 @@ impl Route {
                 self.list_again(listing, context);
             }
         }
-        self.report(LinkNews::Info(info), context);
+        self.report(LinkEvent::Info(info), context);
         Ok(())
     }
 
@@ -463,7 +472,7 @@ impl Route {
         }
     }
 
-    fn hear_pong(&mut self, context: &mut Context<'_>) {
+    fn handle_pong(&mut self, context: &mut Context<'_>) {
         if let Some(sent_at) = self.pings.sent_at.take() {
             self.facts.round_trip = round_trip(sent_at, context.now);
             let link = context.router.links.get_mut(self.endpoint.id.slot);
@@ -477,9 +486,9 @@ impl Route {
             self.choose_compression(context);
         }
         if self.pings.note_pong() && self.pings.answered == 1 {
-            self.report(LinkNews::Synced, context);
+            self.report(LinkEvent::Synced, context);
         }
-        self.go_on_with_flush(context);
+        self.advance_flush(context);
     }
 
     /// Adapts the compression to the round-trip time with `s2_auto`, and to a reload. Only a new
@@ -509,11 +518,11 @@ impl Route {
     /// of this server's current subscriptions.
     pub fn flush(&mut self, context: &mut Context<'_>) -> u64 {
         let end = self.pings.flush();
-        self.go_on_with_flush(context);
+        self.advance_flush(context);
         end
     }
 
-    fn go_on_with_flush(&mut self, context: &mut Context<'_>) {
+    fn advance_flush(&mut self, context: &mut Context<'_>) {
         if self.listing.is_none() && self.pings.begin_trip() {
             self.send_ping(context);
         }
@@ -545,7 +554,7 @@ impl Route {
             if self.stage != Stage::Open {
                 break Now::NEVER;
             } else if !self.touched.is_empty() {
-                link_move::tell_again(router, slot, &mut self.touched);
+                link_move::resend_changed_interest(router, slot, &mut self.touched);
             } else if self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_imported) {
                 self.renew_imported(context);
             } else if self.remote_interest.has_to_apply(router) {
@@ -560,7 +569,7 @@ impl Route {
                 }
                 if !listing.tell_next(slot, router) {
                     self.listing = None;
-                    self.go_on_with_flush(context);
+                    self.advance_flush(context);
                 }
             } else if self.pongs_owed > 0 {
                 self.answer_ping(context);
@@ -576,13 +585,13 @@ impl Route {
     /// Logs why the link is being closed, and sends the reason to the remote server.
     #[cold]
     fn refuse(&self, why: &str, context: &mut Context<'_>) -> CloseReason {
-        self.tell_why(why, context);
+        self.log_close_reason(why, context);
         self.send(format!("-ERR '{why}'\r\n").as_bytes(), context);
         CloseReason::ProtocolViolation
     }
 
     /// Logs an error that ends the link.
-    fn tell_why(&self, why: &str, context: &mut Context<'_>) {
+    fn log_close_reason(&self, why: &str, context: &mut Context<'_>) {
         match self.kind {
             LinkKind::Route => self.log(Level::Error, why, context),
             _ => self.give_up(why, leaf::pause_after(why), context),
@@ -605,7 +614,7 @@ impl Route {
         }
     }
 
-    fn report(&self, news: LinkNews, context: &mut Context<'_>) {
+    fn report(&self, news: LinkEvent, context: &mut Context<'_>) {
         // The thread that creates links does not know about inbound leaf nodes.
         if self.facts.is_dialled || !self.kind.is_leaf() {
             context.requests.links.push((self.endpoint.number, news));
@@ -633,7 +642,7 @@ impl Ingest for Route {
         self.stage != Stage::Waiting
     }
 
-    fn keep_for_later(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
+    fn buffer_while_paused(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
         self.keep_early(bytes, context)
     }
 
@@ -653,7 +662,7 @@ impl Ingest for Route {
             },
             takes_uniform_batches: whole.is_none() && !context.log.trace,
         };
-        let mut tries = PublishBatchTries::default();
+        let mut tries = PublishBatchBackoff::default();
         let mut taken = 0;
         let received_before = self.received.messages;
         self.batch = None;

@@ -21,7 +21,7 @@ use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::route::marks::hash_of;
 use trunkline_protocols::protocol::route::writer::are_words;
 use trunkline_routing::interest::Memo;
-use trunkline_routing::links::{LinkFacts, LinkKind};
+use trunkline_routing::links::{LinkInfo, LinkKind};
 use trunkline_routing::router::{
     Edge, OpenLink, Touched, Traffic, link_directory, link_preparation,
 };
@@ -37,7 +37,7 @@ impl Route {
     /// [`Role::tick`]: crate::session::role::Role::tick
     pub(in crate::session) fn of_handshake(
         id: ConnectionId,
-        facts: LinkFacts,
+        facts: LinkInfo,
         context: &mut Context<'_>,
     ) -> Route {
         let mut route = Route::new(id, facts, None, context);
@@ -48,7 +48,7 @@ impl Route {
     /// `client` is the session through which an inbound leaf node logged in.
     fn new(
         id: ConnectionId,
-        mut facts: LinkFacts,
+        mut facts: LinkInfo,
         client: Option<Box<Client>>,
         context: &mut Context<'_>,
     ) -> Route {
@@ -225,7 +225,7 @@ impl Route {
 
 /// The cluster name of a remote. For one without a cluster, a name that is stable across
 /// reconnects. Empty for a route.
-fn origin_of(facts: &LinkFacts) -> Arc<[u8]> {
+fn origin_of(facts: &LinkInfo) -> Arc<[u8]> {
     let Some(edge) = &facts.edge else {
         return Arc::default();
     };

@@ -10,7 +10,7 @@ use crate::session::role::Context;
 use trunkline_base::budget::Budget;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::parser::Limits;
-use trunkline_protocols::protocol::publish_batch::{OfRoute, PublishBatchReader};
+use trunkline_protocols::protocol::publish_batch::{PublishBatchReader, RouteVerbs};
 use trunkline_protocols::protocol::route::LINE_BYTES_MAX;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::PublishBatchTaken;
@@ -49,7 +49,7 @@ impl Route {
             payload: payload_max,
             headers: true,
         };
-        let reader = PublishBatchReader::new(bytes, OfRoute(name), limits);
+        let reader = PublishBatchReader::new(bytes, RouteVerbs(name), limits);
         let router = &mut *context.router;
         let publisher = self.publisher(account, router);
         let taken = router.publish_batch(publisher, subject, reader, admits);

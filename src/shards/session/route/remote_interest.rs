@@ -25,7 +25,7 @@ use trunkline_routing::interest::{
 use trunkline_routing::lanes::Move;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::relay::remote_subscriptions;
-use trunkline_routing::router::{LinkRest, Relayed, Router, layer_of, link_move};
+use trunkline_routing::router::{LinkMoveRemainder, Relayed, Router, layer_of, link_move};
 
 /// The memory overhead of a pattern or kept weight, excluding its names, and of one token in the
 /// trie.
@@ -326,7 +326,7 @@ impl RemoteInterest {
     }
 
     /// Schedules the kept interest of a newly added account to be applied.
-    pub(super) fn account_has_come(&mut self, account: &str) {
+    pub(super) fn handle_account_added(&mut self, account: &str) {
         let before_all = Name {
             account: account.as_bytes().into(),
             ..Name::default()
@@ -448,7 +448,7 @@ impl RemoteInterest {
 }
 
 impl LeftBehind {
-    pub(super) fn end(self, moved: Move, router: &mut Router) -> LinkRest {
+    pub(super) fn end(self, moved: Move, router: &mut Router) -> LinkMoveRemainder {
         for (account, subject) in &self.led {
             router.set_leader(*account, subject, moved.old_id.slot, false);
         }

@@ -13,8 +13,8 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_protocols::protocol::info::ServerInfo;
+use trunkline_routing::links::LinkEvent;
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::links::LinkNews;
 use trunkline_routing::router::{Asked, link_directory};
 
 impl Route {
@@ -144,7 +144,7 @@ impl Role for Route {
         }
         link_directory::share_link(context.router, self.endpoint.id.slot);
         if before.options.is_replicated() != context.settings.options.is_replicated() {
-            self.review_fronts(context);
+            self.reapply_api_subscriptions(context);
         }
         if self.kind != LinkKind::Route {
             // When leaf nodes are first configured, the relay needs the interest of other clusters.
@@ -163,13 +163,13 @@ impl Role for Route {
         Ok(())
     }
 
-    fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
+    fn enforce_limits(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
         let leaf = self.leaf.as_mut();
-        leaf.map_or(Ok(true), |leaf| leaf.client().keep_to_limits(context))
+        leaf.map_or(Ok(true), |leaf| leaf.client().enforce_limits(context))
     }
 
     fn send_info(&self, _: &ServerInfo, context: &mut Context<'_>) -> bool {
-        self.inform_leaf(context)
+        self.send_leaf_info_update(context)
     }
 
     fn note_request(&mut self, asked: &Asked, context: &mut Context<'_>) {
@@ -201,7 +201,7 @@ impl Role for Route {
         };
         self.log(Level::Info, &text, context);
         let was_silent = reason.is_silence();
-        self.report(LinkNews::Ended { was_silent }, context);
+        self.report(LinkEvent::Ended { was_silent }, context);
         self.end_subscriptions(context)
     }
 

@@ -10,7 +10,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_base::limits::{MOVED_LINK_SUBSCRIPTIONS_MAX, MOVED_SUBSCRIPTIONS_MAX};
 use trunkline_routing::interest::Memo;
 use trunkline_routing::lanes::Move;
-use trunkline_routing::router::{LinkRest, MovedLink, Router, link_move};
+use trunkline_routing::router::{LinkMoveRemainder, MovedLink, Router, link_move};
 
 /// The part of a link that its old shard keeps until all shards have processed the move.
 #[derive(Debug)]
@@ -18,7 +18,7 @@ pub(crate) struct DepartedLink(LeftBehind);
 
 impl DepartedLink {
     /// Finishes the move, once the old shard has received all its messages for the link.
-    pub(crate) fn finish(self, moved: Move, router: &mut Router) -> LinkRest {
+    pub(crate) fn finish(self, moved: Move, router: &mut Router) -> LinkMoveRemainder {
         self.0.end(moved, router)
     }
 }
@@ -28,7 +28,7 @@ impl Route {
     ///
     /// # Errors
     /// If the link cannot move to shard `to` now.
-    pub(crate) fn weigh_move(&self, to: ShardId, router: &Router) -> Result<usize, Immovable> {
+    pub(crate) fn move_cost(&self, to: ShardId, router: &Router) -> Result<usize, Immovable> {
         let count = self.remote_interest.moved_count();
         if count > MOVED_LINK_SUBSCRIPTIONS_MAX {
             return Err(Immovable::LinkTooLarge);
@@ -95,7 +95,11 @@ impl Route {
     }
 
     /// Completes the move.
-    pub(crate) fn settle_in(&mut self, rest: LinkRest, context: &mut Context<'_>) -> Handled {
+    pub(crate) fn settle_in(
+        &mut self,
+        rest: LinkMoveRemainder,
+        context: &mut Context<'_>,
+    ) -> Handled {
         self.end_arrival();
         self.touched = context
             .router

@@ -38,7 +38,7 @@ impl Route {
     }
 
     /// Sends this end's limit to a Trunkline server, unless it equals `told`, the limit last sent.
-    pub(super) fn tell_size_limit(&mut self, told: usize, context: &mut Context<'_>) {
+    pub(super) fn send_size_limit(&mut self, told: usize, context: &mut Context<'_>) {
         let own = self.own_size_limit();
         let own = own.filter(|own| own.has_room_to_grow && own.payload_max != told);
         if let Some((own, leaf)) = own.zip(self.leaf.as_mut()) {
@@ -50,8 +50,8 @@ impl Route {
         }
     }
 
-    /// Handles an `INFO` from [`Route::tell_size_limit`].
-    pub(super) fn hear_size_limit(&mut self, info: &RouteInfo, context: &mut Context<'_>) {
+    /// Handles an `INFO` from [`Route::send_size_limit`].
+    pub(super) fn handle_size_limit(&mut self, info: &RouteInfo, context: &mut Context<'_>) {
         let limit = SizeLimit::of_trunkline(info.trunkline_max_payload);
         let link = context.router.links.get_mut(self.endpoint.id.slot);
         let border = link.and_then(|link| link.terms.border.as_mut());
@@ -81,6 +81,8 @@ impl Route {
         self.endpoint.count(failure, context);
         let key = "Dropped a message for max_payload";
         let line = self.endpoint.line(&text);
-        context.log.add_seldom(context.now, Level::Error, key, line);
+        context
+            .log
+            .add_rate_limited(context.now, Level::Error, key, line);
     }
 }

@@ -22,7 +22,7 @@ use trunkline_routing::tracing::request::{TraceRequest, is_server_subject};
 use trunkline_routing::tracing::{Connection, Traced};
 
 /// What to do with a message that may ask for a trace.
-enum Treatment {
+enum TraceAction {
     Plain,
     Drop,
     Traced(Box<Traced>),
@@ -53,7 +53,7 @@ impl Route {
     /// Publishes messages one by one, and traces those that ask for it. Returns how many the budget
     /// sufficed for.
     #[cold]
-    pub(super) fn route_perhaps_traced(
+    pub(super) fn route_with_trace_check(
         &mut self,
         account: AccountId,
         uniform: &UniformBatch<'_>,
@@ -65,12 +65,12 @@ impl Route {
             let header_bytes = one.first.headers().len().min(TRACE_HEADERS_BYTES_MAX);
             let steps = price::ERROR + price::TRACE_HEADER_BYTE * header_bytes;
             context.router.charge(steps);
-            match self.treatment_of(account, &one.first, context) {
-                Treatment::Drop => {}
-                Treatment::Plain => {
+            match self.trace_action_for(account, &one.first, context) {
+                TraceAction::Drop => {}
+                TraceAction::Plain => {
                     self.route(account, &one, shared, groups, context);
                 }
-                Treatment::Traced(traced) => {
+                TraceAction::Traced(traced) => {
                     context.traces.begin(*traced, context.now);
                     self.route_traced(account, &one, shared, groups, context);
                     context.traces.end(context.router);
@@ -98,13 +98,13 @@ impl Route {
             return self.publish_to_all(account, message, context);
         }
         context.router.charge(price::ERROR);
-        match self.treatment_of(account, &sent.first, context) {
-            Treatment::Drop => {}
-            Treatment::Plain => self.publish_to_all(account, message, context),
-            Treatment::Traced(traced) => {
+        match self.trace_action_for(account, &sent.first, context) {
+            TraceAction::Drop => {}
+            TraceAction::Plain => self.publish_to_all(account, message, context),
+            TraceAction::Traced(traced) => {
                 context.traces.begin(*traced, context.now);
                 if message.subject != subject {
-                    context.traces.note_mapping(message.subject);
+                    context.traces.record_mapping(message.subject);
                 }
                 self.publish_to_all(account, message, context);
                 context.traces.end(context.router);
@@ -141,14 +141,14 @@ impl Route {
         }
     }
 
-    fn treatment_of(
+    fn trace_action_for(
         &self,
         account: AccountId,
         message: &Message<'_>,
         context: &mut Context<'_>,
-    ) -> Treatment {
+    ) -> TraceAction {
         let Some(request) = TraceRequest::read(message.headers()) else {
-            return Treatment::Plain;
+            return TraceAction::Plain;
         };
         let only = request.is_only();
         let accounts = &context.settings.accounts;
@@ -160,9 +160,9 @@ impl Route {
         let is_valid = |to: &Vec<u8>| request.origin_account().is_none() && is_publishable(to);
         let Some(destination) = destination.filter(is_valid) else {
             return if only {
-                Treatment::Drop
+                TraceAction::Drop
             } else {
-                Treatment::Plain
+                TraceAction::Plain
             };
         };
         let link = context.router.links.get(self.endpoint.id.slot);
@@ -173,9 +173,9 @@ impl Route {
             self.endpoint.log_seldom(&text, context);
             let failure = failures::forbidden(Outcome::RefusedPublish, &destination);
             self.endpoint.count(failure, context);
-            return Treatment::Drop;
+            return TraceAction::Drop;
         }
-        Treatment::Traced(Box::new(Traced {
+        TraceAction::Traced(Box::new(Traced {
             account,
             destination,
             encoding: request.encoding(),

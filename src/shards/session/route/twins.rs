@@ -9,7 +9,7 @@
 //! link is newer.
 
 use super::Route;
-use super::leaf::DIAL_AFTER_FAULT;
+use super::leaf::REDIAL_AFTER_CONFIG_ERROR;
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Handled};
 use std::sync::Arc;
@@ -151,7 +151,7 @@ impl Route {
             Verdict::Repeats => {
                 let why =
                     "Another remote leads from this account to the same account of that cluster";
-                self.give_up(why, DIAL_AFTER_FAULT, context);
+                self.give_up(why, REDIAL_AFTER_CONFIG_ERROR, context);
                 Err(CloseReason::DuplicateLeafnode)
             }
         }

@@ -8,7 +8,7 @@ use crate::session::settings::Settings;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::PeerLiveness;
-use trunkline_routing::links::LinkFacts;
+use trunkline_routing::links::LinkInfo;
 
 #[derive(Debug)]
 pub(super) struct Watch {
@@ -24,7 +24,7 @@ const ASK_EVERY: Duration = Duration::from_millis(125);
 
 impl Watch {
     /// The watch is inactive for a link that cannot lead to a server of the same JetStream cluster.
-    pub(super) fn new(facts: &LinkFacts, settings: &Settings, now: Now) -> Watch {
+    pub(super) fn new(facts: &LinkInfo, settings: &Settings, now: Now) -> Watch {
         if settings.options.has_replicas() && facts.is_trunkline && !facts.kind().is_leaf() {
             Watch {
                 signs: settings.capacity.signs.of(&facts.server_name),

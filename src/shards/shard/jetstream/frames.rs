@@ -8,11 +8,11 @@ use crate::session::Session;
 use crate::shard::Shard;
 use crate::shard::sessions::Sessions;
 use trunkline_base::ids::ConnectionId;
-use trunkline_routing::links::ReplicaLinkFacts;
+use trunkline_routing::links::ReplicaLinkInfo;
 
 impl Shard {
     /// Adopts a replica link whose handshake is complete.
-    pub fn adopt_replica_link(&mut self, facts: ReplicaLinkFacts) -> ConnectionId {
+    pub fn adopt_replica_link(&mut self, facts: ReplicaLinkInfo) -> ConnectionId {
         self.sessions
             .add(|id, context| Session::replica_link(id, facts, context))
     }
@@ -20,7 +20,7 @@ impl Shard {
 
 impl Sessions {
     /// Dispatches received frames to the sessions of their accounts.
-    pub(in crate::shard) fn hand_over_frames(&mut self) {
+    pub(in crate::shard) fn dispatch_received_frames(&mut self) {
         while let Some(&(account, ..)) = self.requests.replica_links.arrived.front() {
             let all = &mut self.members.jetstream_accounts;
             let id = all.by_account.get(&account).copied();

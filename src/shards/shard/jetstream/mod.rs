@@ -12,7 +12,7 @@ mod wal;
 
 use crate::session::Session;
 use crate::session::jetstream::JetStreamSession;
-use crate::session::replica_link::ShardNews;
+use crate::session::replica_link::ReplicaLinkMessage;
 use crate::session::role::{Context, FileDone, WalRequest};
 use crate::session::settings::Settings;
 use crate::shard::Shard;
@@ -227,7 +227,7 @@ impl Shard {
         for id in clients.collect::<Vec<_>>() {
             self.sessions.step(id, |session, context| {
                 if let Session::Client(client) = session {
-                    client.give_back_deliveries(context);
+                    client.release_unacked_deliveries(context);
                 }
                 Ok(())
             });
@@ -342,9 +342,9 @@ impl Sessions {
     #[cold]
     pub(super) fn take_host_message(&mut self, account: AccountId, message: Box<dyn Any + Send>) {
         if let Some(note) = message.downcast_ref::<Note>() {
-            return self.hear_wal_note(*note);
+            return self.handle_wal_note(*note);
         }
-        let message = match message.downcast::<ShardNews>() {
+        let message = match message.downcast::<ReplicaLinkMessage>() {
             Ok(news) => return self.requests.replica_links.hear(account, *news),
             Err(other) => other,
         };
@@ -481,7 +481,7 @@ impl Sessions {
     }
 
     /// Notifies JetStream sessions that clients of their accounts have subscribed or unsubscribed.
-    pub(super) fn tell_jetstream_of_clients(&mut self) {
+    pub(super) fn notify_jetstream_of_interest(&mut self) {
         while let Some((account, patterns)) = self.router.interest.watches.next_changed() {
             let jetstream_accounts = &self.members.jetstream_accounts;
             let coordinator = jetstream_accounts

@@ -5,7 +5,7 @@ use crate::shard::Shard;
 use trunkline_base::ids::AccountId;
 use trunkline_coordinator::Coordinator;
 use trunkline_jetstream::ids::StreamId;
-use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TappedStream};
+use trunkline_log::tap::{Chunk, TapError, TapRequest, TappedStream};
 
 /// A cursor in the list of streams: the account, and the last of its streams listed so far.
 pub type TapCursor = (AccountId, Option<StreamId>);
@@ -48,8 +48,8 @@ impl Shard {
         account: AccountId,
         stream: StreamId,
         request: TapRequest,
-    ) -> Result<Chunk, TapRefusal> {
-        let mut answer = Err(TapRefusal::Elsewhere);
+    ) -> Result<Chunk, TapError> {
+        let mut answer = Err(TapError::Elsewhere);
         if let Some(id) = self
             .sessions
             .members

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
-use trunkline_jetstream::file_work::WalNews;
+use trunkline_jetstream::file_work::WalEvent;
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_log::FileError;
 use trunkline_wal::{ChoreId, Figures, Inheritance, Note, Output, Settings, Wal, Write};
@@ -114,7 +114,7 @@ impl Shard {
         own.orders_out -= 1;
         own.wal.written(write, result, now);
         own.wal.take_results(&mut own.outputs);
-        self.sessions.follow_wal();
+        self.sessions.execute_wal_outputs();
     }
 
     /// Reports the completion of an [`Effect::WalChore`].
@@ -124,7 +124,7 @@ impl Shard {
         own.orders_out -= 1;
         own.wal.chore_done(id, result, now);
         own.wal.take_results(&mut own.outputs);
-        self.sessions.follow_wal();
+        self.sessions.execute_wal_outputs();
     }
 
     /// Reports the completion of an [`Effect::File`].
@@ -143,7 +143,7 @@ impl Shard {
         self.sessions.wal().wal.set_disk_room(bytes);
     }
 
-    pub fn wal_figures(&self) -> Figures {
+    pub fn wal_stats(&self) -> Figures {
         let own = &self.sessions.members.jetstream_accounts.wal;
         own.wal.figures()
     }
@@ -156,7 +156,7 @@ impl Shard {
 
     /// Whether the driver has file operations in flight. During shutdown, also whether more will
     /// follow.
-    pub fn has_files_out(&self) -> bool {
+    pub fn has_file_io_in_flight(&self) -> bool {
         let own = &self.sessions.members.jetstream_accounts.wal;
         // A result for a session that is gone causes no chores.
         let has_woken = || own.has_woken && self.has_chores();
@@ -196,7 +196,7 @@ impl Sessions {
         own.wal.stop(now);
     }
 
-    pub(super) fn hear_wal_note(&mut self, note: Note) {
+    pub(super) fn handle_wal_note(&mut self, note: Note) {
         let now = self.now;
         self.wal().wal.hear(note, now);
     }
@@ -208,7 +208,7 @@ impl Sessions {
             let now = self.now;
             let own = self.wal();
             own.wal.take_outputs(now, &mut own.outputs);
-            self.follow_wal();
+            self.execute_wal_outputs();
         }
     }
 
@@ -236,7 +236,7 @@ impl Sessions {
     }
 
     /// Executes the WAL's outputs.
-    fn follow_wal(&mut self) {
+    fn execute_wal_outputs(&mut self) {
         let mut outputs = std::mem::take(&mut self.wal().outputs);
         for output in outputs.drain(..) {
             match output {
@@ -270,10 +270,12 @@ impl Sessions {
                     self.wal().orders_out += 1;
                     self.effects.push(Effect::WalChore(id, chore));
                 }
-                Output::News(owner, stream, news) => {
-                    self.give_wal_news(owner, stream, WalNews::Member(news));
+                Output::MemberEvent(owner, stream, news) => {
+                    self.deliver_wal_event(owner, stream, WalEvent::Member(news));
                 }
-                Output::Left(owner, stream) => self.give_wal_news(owner, stream, WalNews::Left),
+                Output::Left(owner, stream) => {
+                    self.deliver_wal_event(owner, stream, WalEvent::Left)
+                }
                 Output::Note(to, note) => {
                     let lanes = &mut self.router.lanes;
                     lanes.send_host_message(to, AccountId::default(), Box::new(note));
@@ -292,7 +294,7 @@ impl Sessions {
         self.wake_owner(id);
     }
 
-    fn give_wal_news(&mut self, owner: Owner, stream: u64, news: WalNews) {
+    fn deliver_wal_event(&mut self, owner: Owner, stream: u64, news: WalEvent) {
         self.step(owner.session(), |session, _| {
             session.hear_wal(StreamId(stream), news);
             Ok(())

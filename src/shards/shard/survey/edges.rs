@@ -23,7 +23,7 @@ const BYTES_PER_WORK: usize = SURVEYED_SUBSCRIPTION_BYTES / WORK_MAX;
 
 /// Selects the links to list, and the level of detail.
 #[derive(Clone, Debug)]
-pub struct WantedEdges {
+pub struct EdgeFilter {
     pub family: Family,
     /// Only leaf nodes of this account, or gateways' subscriptions in it.
     pub account: Option<AccountId>,
@@ -64,10 +64,10 @@ pub struct AccountInterest {
     pub listed: Vec<RemoteSubscription>,
 }
 
-impl WantedEdges {
+impl EdgeFilter {
     /// Selects all links of a family, without their subscriptions.
-    pub fn all(family: Family) -> WantedEdges {
-        WantedEdges {
+    pub fn all(family: Family) -> EdgeFilter {
+        EdgeFilter {
             family,
             account: None,
             numbers: None,
@@ -136,7 +136,7 @@ impl EdgeRecord {
 }
 
 impl Survey<'_> {
-    pub(super) fn edges(&self, from: &EdgeCursor, wanted: &WantedEdges) -> SurveyPage {
+    pub(super) fn edges(&self, from: &EdgeCursor, wanted: &EdgeFilter) -> SurveyPage {
         let links = &self.sessions.router.links;
         let first = Slot(from.slot);
         if wanted.family == Family::Leafs {
@@ -153,7 +153,7 @@ impl Survey<'_> {
         &self,
         links: impl Iterator<Item = &'l OpenLink>,
         from: &EdgeCursor,
-        wanted: &WantedEdges,
+        wanted: &EdgeFilter,
     ) -> SurveyPage {
         let mut edges = Vec::new();
         let mut next = None;

@@ -23,7 +23,7 @@ use crate::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRec
 use crate::session::route::RouteRecord;
 use crate::session::slow_consumer::SlowConsumer;
 use crate::session::throttle::Limiters;
-pub use edges::{AccountInterest, EdgeCursor, EdgeDetail, EdgeRecord, WantedEdges};
+pub use edges::{AccountInterest, EdgeCursor, EdgeDetail, EdgeFilter, EdgeRecord};
 pub use inboxes::Inboxes;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -62,7 +62,7 @@ pub enum SurveyQuery {
     /// Connections, each with its sort key.
     Connections {
         from: u32,
-        wanted: Arc<WantedConnections>,
+        wanted: Arc<ConnectionFilter>,
     },
     /// The full records of these connections, at most [`SURVEYED_RECORDS`].
     Records { of: Vec<ConnectionId> },
@@ -71,7 +71,7 @@ pub enum SurveyQuery {
     /// Matching subscriptions, skipping the first `skip`.
     Subscriptions {
         from: SubscriptionId,
-        wanted: Arc<WantedSubscriptions>,
+        wanted: Arc<SubscriptionFilter>,
         skip: usize,
         take: usize,
     },
@@ -83,7 +83,7 @@ pub enum SurveyQuery {
     /// Leaf nodes or gateways.
     Edges {
         from: EdgeCursor,
-        wanted: Arc<WantedEdges>,
+        wanted: Arc<EdgeFilter>,
     },
     /// Recent slow consumers.
     SlowConsumers,
@@ -296,7 +296,7 @@ pub const PENDING_STEPS: [usize; 7] = [0, 1 << 10, 16 << 10, 128 << 10, 1 << 20,
 
 /// A filter for connections. All conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WantedConnections {
+pub struct ConnectionFilter {
     pub number: Option<ClientNumber>,
     pub account: Option<AccountId>,
     pub user: Option<Box<str>>,
@@ -350,7 +350,7 @@ pub struct Ranked {
 
 /// A filter for subscriptions. All conditions must hold.
 #[derive(Clone, Debug, Default)]
-pub struct WantedSubscriptions {
+pub struct SubscriptionFilter {
     /// Only those of connections in these slots.
     pub slots: Option<HashSet<Slot>>,
     pub account: Option<AccountId>,
@@ -366,7 +366,7 @@ pub struct WantedSubscriptions {
     pub inboxes: Option<Inboxes>,
 }
 
-impl WantedSubscriptions {
+impl SubscriptionFilter {
     /// Whether the conditions on the pattern and the queue group hold.
     pub fn takes(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let holds = |wanted: &Option<Box<[u8]>>, relation: &dyn Fn(&[u8]) -> bool| {
@@ -558,7 +558,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    fn ranked(&self, from: u32, wanted: &WantedConnections) -> SurveyPage {
+    fn ranked(&self, from: u32, wanted: &ConnectionFilter) -> SurveyPage {
         let mut of_account = 0;
         let mut ranked = Vec::new();
         let (clients, next) = self.clients_from(from, Slots::listed_in);
@@ -632,7 +632,7 @@ impl<'a> Survey<'a> {
     fn subscriptions(
         &self,
         from: SubscriptionId,
-        wanted: &WantedSubscriptions,
+        wanted: &SubscriptionFilter,
         skip: usize,
         take: usize,
     ) -> SurveyPage {
@@ -672,7 +672,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    fn is_wanted(&self, id: SubscriptionId, slot: Slot, wanted: &WantedSubscriptions) -> bool {
+    fn is_wanted(&self, id: SubscriptionId, slot: Slot, wanted: &SubscriptionFilter) -> bool {
         let interest = &self.sessions.router.interest;
         let is_of = |owner: Description<'_>| {
             let account = wanted.account;

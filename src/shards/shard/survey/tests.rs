@@ -65,7 +65,7 @@ fn flush(shard: &mut Shard) {
     }
 }
 
-fn all_ranked(shard: &Shard, wanted: &WantedConnections) -> (Vec<Ranked>, usize, usize) {
+fn all_ranked(shard: &Shard, wanted: &ConnectionFilter) -> (Vec<Ranked>, usize, usize) {
     let wanted = Arc::new(wanted.clone());
     let mut all = Vec::new();
     let mut of_account = 0;
@@ -91,7 +91,7 @@ fn all_ranked(shard: &Shard, wanted: &WantedConnections) -> (Vec<Ranked>, usize,
 
 fn all_subscriptions(
     shard: &Shard,
-    wanted: WantedSubscriptions,
+    wanted: SubscriptionFilter,
 ) -> (Vec<SubscriptionRecord>, usize) {
     let wanted = Arc::new(wanted);
     let mut all = Vec::new();
@@ -148,7 +148,7 @@ fn every_connection_is_on_one_page() {
             let number = shard.snapshot().tally.connected + 1;
             join(&mut shard, number);
         }
-        let (ranked, of_account, pieces) = all_ranked(&shard, &WantedConnections::default());
+        let (ranked, of_account, pieces) = all_ranked(&shard, &ConnectionFilter::default());
         let mut numbers: Vec<u64> = ranked.iter().map(|ranked| ranked.number.0).collect();
         numbers.sort_unstable();
         assert_eq!(numbers, (1..=u64::from(count)).collect::<Vec<_>>());
@@ -163,7 +163,7 @@ fn connections_are_chosen_by_number_user_and_account() {
     for number in 1..=5 {
         join(&mut shard, number);
     }
-    let numbers = |wanted: WantedConnections| -> Vec<u64> {
+    let numbers = |wanted: ConnectionFilter| -> Vec<u64> {
         let (ranked, of_account, _) = all_ranked(&shard, &wanted);
         let expected = if wanted.account == Some(AccountId::SYSTEM) {
             0
@@ -176,7 +176,7 @@ fn connections_are_chosen_by_number_user_and_account() {
         );
         ranked.iter().map(|ranked| ranked.number.0).collect()
     };
-    let user = |user: &str| WantedConnections {
+    let user = |user: &str| ConnectionFilter {
         user: Some(user.into()),
         ..Default::default()
     };
@@ -184,7 +184,7 @@ fn connections_are_chosen_by_number_user_and_account() {
     assert_eq!(numbers(user("nobody")), [0; 0]);
     let number = Some(ClientNumber(4));
     assert_eq!(
-        numbers(WantedConnections {
+        numbers(ConnectionFilter {
             number,
             ..Default::default()
         }),
@@ -192,7 +192,7 @@ fn connections_are_chosen_by_number_user_and_account() {
     );
     let account = Some(AccountId::SYSTEM);
     assert_eq!(
-        numbers(WantedConnections {
+        numbers(ConnectionFilter {
             account,
             ..Default::default()
         }),
@@ -301,7 +301,7 @@ fn connections_are_ranked_by_any_figure_of_their_records() {
     for rank in ranks {
         let (ranked, ..) = all_ranked(
             &shard,
-            &WantedConnections {
+            &ConnectionFilter {
                 rank,
                 ..Default::default()
             },
@@ -367,7 +367,7 @@ fn every_subscription_is_on_one_page_with_its_details() {
         ids[0],
         "UNSUB 7 5\r\nUNSUB 8\r\nPUB s0.7 1\r\nx\r\n",
     );
-    let (all, matching) = all_subscriptions(&shard, WantedSubscriptions::default());
+    let (all, matching) = all_subscriptions(&shard, SubscriptionFilter::default());
     assert_eq!((all.len(), matching), (11_999, 11_999));
     for one in &all {
         let sid: usize = std::str::from_utf8(&one.sid)
@@ -389,7 +389,7 @@ fn every_subscription_is_on_one_page_with_its_details() {
     let slots = Some(HashSet::from([ids[1].slot]));
     let (of_one, _) = all_subscriptions(
         &shard,
-        WantedSubscriptions {
+        SubscriptionFilter {
             slots,
             ..Default::default()
         },
@@ -398,7 +398,7 @@ fn every_subscription_is_on_one_page_with_its_details() {
     let subject = Some((*b"s0.12").into());
     let (reached, _) = all_subscriptions(
         &shard,
-        WantedSubscriptions {
+        SubscriptionFilter {
             subject,
             ..Default::default()
         },
@@ -408,7 +408,7 @@ fn every_subscription_is_on_one_page_with_its_details() {
     assert_eq!(
         all_subscriptions(
             &shard,
-            WantedSubscriptions {
+            SubscriptionFilter {
                 account,
                 ..Default::default()
             }
@@ -455,7 +455,7 @@ fn closed_connections_are_remembered_with_reason_and_subscriptions() {
     }
     shard.set_now(Now::ZERO.after(Duration::from_secs(4)));
     shard.hang_up(id, CloseReason::ClientClosed);
-    let refused = shard.turn_away(
+    let refused = shard.reject_over_limit(
         ClientNumber(10),
         SocketAddr::from(([127, 0, 0, 1], 1)),
         ConnectionType::Standard,

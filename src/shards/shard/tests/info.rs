@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use trunkline_base::ids::ClientNumber;
 use trunkline_configuration::config::{Options, Tls};
 use trunkline_configuration::model::ConnectionType;
-use trunkline_protocols::wire::handshake::ClientFacts;
 use trunkline_protocols::wire::handshake::Greeting;
+use trunkline_protocols::wire::handshake::HandshakeInfo;
 use trunkline_protocols::wire::listener::TlsOffer;
 
 const CONNECT: &str = "CONNECT {\"verbose\":false,\"protocol\":1}\r\nPING\r\n";
@@ -39,7 +39,7 @@ fn clients_learn_what_their_own_listener_needs() {
             ..Greeting::PLAIN
         },
     );
-    driven.shard.open(secured, ClientFacts::default());
+    driven.shard.open(secured, HandshakeInfo::default());
     let needs = "\"tls_required\":true,\"tls_verify\":true,\"max_payload\"";
     let info = driven.heard(secured);
     assert!(info.contains(needs), "{info}");

@@ -13,8 +13,8 @@ use trunkline_configuration::model::{
     SubjectRules, User, predefined,
 };
 use trunkline_protocols::protocol::info::ServerInfo;
-use trunkline_protocols::wire::handshake::ClientFacts;
-use trunkline_protocols::wire::tls::Secured;
+use trunkline_protocols::wire::handshake::HandshakeInfo;
+use trunkline_protocols::wire::tls::TlsInfo;
 use trunkline_protocols::wire::tls::peer::PeerCertificate;
 use trunkline_routing::auth::NonceKey;
 
@@ -262,16 +262,16 @@ fn newly_pinned_keys_close_other_clients() {
             key_sha256: [key; 32],
             ..PeerCertificate::default()
         });
-        let secured = Secured {
+        let secured = TlsInfo {
             leaf: None,
             version: "1.3",
             cipher_suite: "any",
             is_first: false,
             peer: shown.into_iter().collect(),
         };
-        let facts = ClientFacts {
+        let facts = HandshakeInfo {
             secured: Some(Box::new(secured)),
-            ..ClientFacts::default()
+            ..HandshakeInfo::default()
         };
         driven.shard.open(id, facts);
         id

@@ -14,7 +14,7 @@ use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ShardId};
 use trunkline::config::cluster::Compression;
-use trunkline::links::{Link, LinkFacts, RouteSlot, Share};
+use trunkline::links::{Link, LinkInfo, RouteSlot, Share};
 
 #[derive(Debug)]
 pub(in crate::storage) struct Links {
@@ -297,7 +297,7 @@ impl Cable {
             end.plug = Some((server.boot, socket));
             end.partial = Vec::new();
             end.whole = VecDeque::new();
-            let facts = LinkFacts {
+            let facts = LinkInfo {
                 edge: None,
                 link: Link { number, shard },
                 address: ([127, 0, 0, 1], 6222).into(),

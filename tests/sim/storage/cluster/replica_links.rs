@@ -11,7 +11,7 @@ use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ShardId};
 use trunkline::consensus::Peer;
 use trunkline::consensus::link::Tap;
-use trunkline::links::{Link, ReplicaLinkFacts};
+use trunkline::links::{Link, ReplicaLinkInfo};
 
 #[derive(Debug, Default)]
 pub(super) struct ReplicaLinks {
@@ -140,7 +140,7 @@ impl ReplicaLinks {
         let ends = [0, 1].map(|side| {
             let (server, shard) = ends[side];
             let (other, their_shard) = ends[1 - side];
-            let facts = ReplicaLinkFacts {
+            let facts = ReplicaLinkInfo {
                 link: Link {
                     number: ClientNumber(u64::MAX / 2 - self.made),
                     shard,

@@ -14,7 +14,7 @@ use trunkline::base::clock::Now;
 use trunkline::base::ids::ClientNumber;
 use trunkline::base::keyed;
 use trunkline::config::cluster::Compression;
-use trunkline::links::{EdgeFacts, FIRST_LINK_SHARD, Link, LinkFacts, LinkKind, Share};
+use trunkline::links::{EdgeInfo, FIRST_LINK_SHARD, Link, LinkInfo, LinkKind, Share};
 use trunkline::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL};
 
 /// Seeds of the quick run: each kind of traffic three times.
@@ -300,13 +300,13 @@ fn link() -> Link {
     }
 }
 
-fn facts_of_hub() -> LinkFacts {
-    let edge = EdgeFacts {
+fn facts_of_hub() -> LinkInfo {
+    let edge = EdgeInfo {
         remote_account: "$G".to_owned(),
         domain: NAMES[HUB].to_owned(),
-        ..EdgeFacts::new(LinkKind::Hub, String::new())
+        ..EdgeInfo::new(LinkKind::Hub, String::new())
     };
-    LinkFacts {
+    LinkInfo {
         edge: Some(Box::new(edge)),
         link: link(),
         address: ([127, 0, 0, 1], 7422).into(),

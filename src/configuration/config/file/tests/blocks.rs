@@ -560,7 +560,7 @@ fn trusted_proxies_are_read() {
 fn an_account_keeps_its_number() {
     let again = |known: &Options, text: &str| {
         let configured = request()
-            .configure_again(&OneFile(text), &known.accounts)
+            .reconfigure(&OneFile(text), &known.accounts)
             .expect("options");
         configured.options
     };
@@ -580,7 +580,7 @@ fn an_account_keeps_its_number() {
     };
     assert_eq!(former(&second), [false, false, true, false, false]);
     // An account that was removed from the file is undefined, although it keeps its ID.
-    let gone = request().configure_again(
+    let gone = request().reconfigure(
         &OneFile("system_account: A, accounts: [C]"),
         &second.accounts,
     );

@@ -115,7 +115,7 @@ fn a_default_domain_maps_the_api() {
 fn a_reload_changes_remotes_but_no_port() {
     let reload = |old: &str, new: &str| {
         let [old, mut new] = [old, new].map(|text| options(&format!("server_name: a\n{text}")));
-        new.keep_edges(&old);
+        new.carry_over_leafnodes(&old);
         changes(&old, &new).map(|_| new.has_edges())
     };
     assert_eq!(reload("", REMOTE), Ok(true));

@@ -138,7 +138,7 @@ fn zero_and_minus_one_mean_the_same_as_in_nats_server() {
         (options.max_connections, options.max_subscriptions),
         (0, -1)
     );
-    assert_eq!(options.shown_max_connections(), -1);
+    assert_eq!(options.reported_max_connections(), -1);
 }
 
 /// nats-server accepts shorter times, but a shard's clock counts milliseconds.
@@ -281,7 +281,7 @@ fn all_mistakes_are_reported_at_once_up_to_a_limit() {
     assert_eq!(refused("a: 1\nb: 2\nport: x").lines().count(), 3);
     let text: String = (0..100).map(|key| format!("k{key}: 1\n")).collect();
     let reasons = refused(&text);
-    assert_eq!(reasons.lines().count(), FAULTS_MAX + 1);
+    assert_eq!(reasons.lines().count(), ERRORS_MAX + 1);
     assert!(reasons.ends_with("and more"));
 }
 

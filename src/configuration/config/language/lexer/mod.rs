@@ -26,7 +26,7 @@ pub(super) struct Lexer<'a> {
 
 /// A syntax error and its position.
 #[derive(Debug)]
-pub(super) struct Mistake {
+pub(super) struct SyntaxError {
     pub(super) position: Position,
     pub(super) reason: String,
 }
@@ -39,7 +39,7 @@ pub(super) enum Scalar {
     Variable(String),
 }
 
-pub(super) type Lexed<T> = Result<T, Mistake>;
+pub(super) type Lexed<T> = Result<T, SyntaxError>;
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(bytes: &'a [u8], source: u16) -> Lexer<'a> {
@@ -70,8 +70,8 @@ impl<'a> Lexer<'a> {
         })
     }
 
-    pub(super) fn mistake(&self, reason: impl Into<String>) -> Mistake {
-        mistake_at(self.position(), reason)
+    pub(super) fn mistake(&self, reason: impl Into<String>) -> SyntaxError {
+        syntax_error_at(self.position(), reason)
     }
 
     /// The remaining input.
@@ -158,7 +158,10 @@ impl<'a> Lexer<'a> {
             self.bump();
             let key = self.until(start, |byte| byte == quote)?;
             if !self.take(quote) {
-                return Err(mistake_at(start, "the quotes of this key are not closed"));
+                return Err(syntax_error_at(
+                    start,
+                    "the quotes of this key are not closed",
+                ));
             }
             return Ok((key.into(), false));
         }
@@ -185,7 +188,10 @@ impl<'a> Lexer<'a> {
                 self.bump();
                 let path = self.until(start, |byte| byte == quote)?;
                 if !self.take(quote) {
-                    return Err(mistake_at(start, "the quotes of this path are not closed"));
+                    return Err(syntax_error_at(
+                        start,
+                        "the quotes of this path are not closed",
+                    ));
                 }
                 Ok(path)
             }
@@ -216,7 +222,7 @@ impl<'a> Lexer<'a> {
     fn text(&self, start: Position, bytes: &[u8]) -> Lexed<String> {
         match std::str::from_utf8(bytes) {
             Ok(text) => Ok(text.to_owned()),
-            Err(_) => Err(mistake_at(start, "this text is not UTF-8")),
+            Err(_) => Err(syntax_error_at(start, "this text is not UTF-8")),
         }
     }
 
@@ -255,8 +261,8 @@ impl<'a> Lexer<'a> {
     }
 }
 
-pub(super) fn mistake_at(position: Position, reason: impl Into<String>) -> Mistake {
-    Mistake {
+pub(super) fn syntax_error_at(position: Position, reason: impl Into<String>) -> SyntaxError {
+    SyntaxError {
         position,
         reason: reason.into(),
     }

@@ -3,7 +3,7 @@
 //! *Control path.* Pure. Like nats-server's lexer, it dispatches on the first character. A digit or
 //! a minus sign starts a number, which may still turn out to be an address, a date or a bare word.
 
-use super::{Lexed, Lexer, Position, Scalar, Value, is_line_end, mistake_at, parse_size};
+use super::{Lexed, Lexer, Position, Scalar, Value, is_line_end, parse_size, syntax_error_at};
 use crate::config::size::advice_for_fraction;
 
 impl Lexer<'_> {
@@ -15,7 +15,10 @@ impl Lexer<'_> {
                 self.bump();
                 let text = self.until(start, |byte| byte == b'\'')?;
                 if !self.take(b'\'') {
-                    return Err(mistake_at(start, "the quotes of this text are not closed"));
+                    return Err(syntax_error_at(
+                        start,
+                        "the quotes of this text are not closed",
+                    ));
                 }
                 Ok(text_value(text))
             }
@@ -39,7 +42,10 @@ impl Lexer<'_> {
         loop {
             match self.peek() {
                 None => {
-                    return Err(mistake_at(start, "the quotes of this text are not closed"));
+                    return Err(syntax_error_at(
+                        start,
+                        "the quotes of this text are not closed",
+                    ));
                 }
                 Some(b'"') => {
                     self.bump();
@@ -63,7 +69,7 @@ impl Lexer<'_> {
             match self.peek() {
                 None => {
                     let reason = "this text is not closed: a ')' on a line of its own is missing";
-                    return Err(mistake_at(start, reason));
+                    return Err(syntax_error_at(start, reason));
                 }
                 Some(b')') if self.stands_alone() => {
                     let text = self.text(start, &self.bytes[from..self.at])?;
@@ -97,7 +103,7 @@ impl Lexer<'_> {
             Some(b'.') => return self.float_or_address(start, from),
             Some(b'-') if !is_negative && digits == 4 => return self.date(start, from),
             Some(b'-') if !is_negative => {
-                return Err(mistake_at(start, NOT_A_DATE));
+                return Err(syntax_error_at(start, NOT_A_DATE));
             }
             Some(byte) if b"kmgtpe".contains(&byte.to_ascii_lowercase()) => {
                 self.bump();
@@ -117,7 +123,7 @@ impl Lexer<'_> {
         let text = self.text(start, &self.bytes[from..self.at])?;
         match parse_size(&text) {
             Some(number) => Ok(Scalar::Value(Value::Integer(number))),
-            None => Err(mistake_at(
+            None => Err(syntax_error_at(
                 start,
                 format!(
                     "{text} is no whole number of 64 bits, with or without a suffix such as k, kb or MiB"
@@ -147,11 +153,14 @@ impl Lexer<'_> {
         let unit: String = unit.map(|byte| char::from(*byte)).collect();
         let size = format!("{text}{unit}");
         if let Some(advice) = advice_for_fraction(&size).filter(|_| !unit.is_empty()) {
-            return Err(mistake_at(start, format!("{size} is no size: {advice}")));
+            return Err(syntax_error_at(
+                start,
+                format!("{size} is no size: {advice}"),
+            ));
         }
         match text.parse() {
             Ok(number) if f64::is_finite(number) => Ok(Scalar::Value(Value::Float(number))),
-            _ => Err(mistake_at(start, "this number is too big")),
+            _ => Err(syntax_error_at(start, "this number is too big")),
         }
     }
 
@@ -163,7 +172,7 @@ impl Lexer<'_> {
             && text.bytes().filter(|byte| *byte == b':').count() == 2
             && text.parse::<jiff::Timestamp>().is_ok();
         if !is_date {
-            return Err(mistake_at(start, NOT_A_DATE));
+            return Err(syntax_error_at(start, NOT_A_DATE));
         }
         self.skip(end - self.at);
         Ok(Scalar::Value(Value::Date(text.into())))
@@ -199,7 +208,7 @@ impl Lexer<'_> {
         }
         if text.is_empty() {
             let found = self.found();
-            return Err(mistake_at(
+            return Err(syntax_error_at(
                 start,
                 format!("expected a value, but found {found}"),
             ));
@@ -235,13 +244,13 @@ impl Lexer<'_> {
                     }
                     _ => {
                         let reason = "expected two hexadecimal digits after \\x";
-                        return Err(mistake_at(start, reason));
+                        return Err(syntax_error_at(start, reason));
                     }
                 }
             }
             _ => {
                 let reason = "unknown escape: there are \\xHH, \\t, \\n, \\r, \\\" and \\\\; in '…' none is needed";
-                return Err(mistake_at(start, reason));
+                return Err(syntax_error_at(start, reason));
             }
         };
         self.bump();

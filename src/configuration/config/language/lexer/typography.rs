@@ -5,7 +5,7 @@
 //! silently gains two characters. Inside straight quotes and in environment variables, any
 //! character is taken literally.
 
-use super::{Lexed, Lexer, Mistake, Position, mistake_at};
+use super::{Lexed, Lexer, Position, SyntaxError, syntax_error_at};
 use trunkline_base::visible::is_hidden;
 
 impl Lexer<'_> {
@@ -15,7 +15,7 @@ impl Lexer<'_> {
             return Ok(());
         }
         if word.starts_with(QUOTES) {
-            return Err(mistake_at(start, USE_STRAIGHT_QUOTES));
+            return Err(syntax_error_at(start, USE_STRAIGHT_QUOTES));
         }
         let Some(hidden) = word.chars().find(|one| !one.is_ascii() && is_hidden(*one)) else {
             return Ok(());
@@ -24,13 +24,16 @@ impl Lexer<'_> {
         let reason = format!(
             "this word has the invisible character U+{code:04X}: remove it, or put the word in quotes"
         );
-        Err(mistake_at(start, reason))
+        Err(syntax_error_at(start, reason))
     }
 }
 
 /// Appends a likely cause to an error in `file`: a string that opens with a straight quote and
 /// closes with a curly one. Such a string does not end, so the error may appear on a later line.
-pub(in crate::config::language) fn with_cause(mut mistake: Mistake, file: &[u8]) -> Mistake {
+pub(in crate::config::language) fn with_cause(
+    mut mistake: SyntaxError,
+    file: &[u8],
+) -> SyntaxError {
     let is_mixed = |line: &[u8]| {
         let line = String::from_utf8_lossy(line);
         let is_comment = line.trim_start().starts_with(['#', '/']);

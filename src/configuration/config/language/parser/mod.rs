@@ -11,8 +11,8 @@
 mod reference;
 
 use super::encoding::as_utf8;
-use super::fault::Fault;
-use super::lexer::{Lexed, Lexer, Mistake, Scalar, mistake_at, with_cause};
+use super::fault::ConfigError;
+use super::lexer::{Lexed, Lexer, Scalar, SyntaxError, syntax_error_at, with_cause};
 use super::value::{List, Map, MapEntry, Position, VALUE_WEIGHT, Value};
 use super::{
     DEPTH_MAX, Document, EXPANDED_BYTES_MAX, FILES_BYTES_MAX, INCLUDE_DEPTH_MAX, INCLUDES_MAX,
@@ -27,8 +27,8 @@ use std::rc::Rc;
 /// # Errors
 /// The first error found. If the file cannot be read, the error has no position and uses Go's
 /// wording.
-pub fn parse(path: &str, surroundings: &dyn Surroundings) -> Result<Document, Fault> {
-    let mut reading = Reading {
+pub fn parse(path: &str, surroundings: &dyn Surroundings) -> Result<Document, ConfigError> {
+    let mut reading = DocumentState {
         surroundings,
         sources: Vec::new(),
         bytes: 0,
@@ -39,7 +39,7 @@ pub fn parse(path: &str, surroundings: &dyn Surroundings) -> Result<Document, Fa
         unwritten: BTreeMap::new(),
     };
     let path = path.to_owned();
-    let bytes = reading.read(&path).map_err(Fault::general)?;
+    let bytes = reading.read(&path).map_err(ConfigError::general)?;
     let root = reading.file(path.clone(), bytes)?;
     Ok(Document {
         path,
@@ -50,7 +50,7 @@ pub fn parse(path: &str, surroundings: &dyn Surroundings) -> Result<Document, Fa
 }
 
 /// Parser state shared by all files of a document.
-struct Reading<'a> {
+struct DocumentState<'a> {
     surroundings: &'a dyn Surroundings,
     sources: Vec<Source>,
     bytes: usize,
@@ -66,7 +66,7 @@ struct Reading<'a> {
     unwritten: BTreeMap<Position, Unwritten>,
 }
 
-impl Reading<'_> {
+impl DocumentState<'_> {
     fn read(&mut self, path: &str) -> Result<Vec<u8>, String> {
         let bytes = self.surroundings.read(path)?;
         self.bytes += bytes.len();
@@ -79,7 +79,7 @@ impl Reading<'_> {
         as_utf8(bytes).map_err(|why| format!("{path}: {why}"))
     }
 
-    fn file(&mut self, path: String, bytes: Vec<u8>) -> Result<Map, Fault> {
+    fn file(&mut self, path: String, bytes: Vec<u8>) -> Result<Map, ConfigError> {
         let source = self.sources.len();
         let number = u16::try_from(source).unwrap_or(u16::MAX);
         self.sources.push(Source {
@@ -91,32 +91,32 @@ impl Reading<'_> {
         self.open_files.pop();
         self.sources[source].bytes = bytes;
         parsed.map_err(|trouble| match trouble {
-            Trouble::Here(mistake) => {
+            ParseFailure::Here(mistake) => {
                 let source = &self.sources[source];
-                let Mistake { position, reason } = with_cause(mistake, &source.bytes);
-                Fault::at(&source.path, &source.bytes, position, reason)
+                let SyntaxError { position, reason } = with_cause(mistake, &source.bytes);
+                ConfigError::at(&source.path, &source.bytes, position, reason)
             }
-            Trouble::Elsewhere(fault) => fault,
+            ParseFailure::Elsewhere(fault) => fault,
         })
     }
 }
 
 /// An error in the current file, or an already located error from an included file.
-enum Trouble {
-    Here(Mistake),
-    Elsewhere(Fault),
+enum ParseFailure {
+    Here(SyntaxError),
+    Elsewhere(ConfigError),
 }
 
-impl From<Mistake> for Trouble {
-    fn from(mistake: Mistake) -> Trouble {
-        Trouble::Here(mistake)
+impl From<SyntaxError> for ParseFailure {
+    fn from(mistake: SyntaxError) -> ParseFailure {
+        ParseFailure::Here(mistake)
     }
 }
 
 /// The parser for one file or environment variable.
 struct Parser<'a, 'b> {
     lexer: Lexer<'a>,
-    reading: &'a mut Reading<'b>,
+    reading: &'a mut DocumentState<'b>,
     /// The stack of open maps and lists. The first is the file's root map.
     open: Vec<Open>,
     /// The number of open braces around the whole file. They do not create a map.
@@ -149,7 +149,7 @@ enum Next {
 }
 
 impl<'a, 'b> Parser<'a, 'b> {
-    fn new(lexer: Lexer<'a>, reading: &'a mut Reading<'b>) -> Parser<'a, 'b> {
+    fn new(lexer: Lexer<'a>, reading: &'a mut DocumentState<'b>) -> Parser<'a, 'b> {
         let root = Open::new(Container::Map(BTreeMap::new()), lexer.position());
         Parser {
             lexer,
@@ -160,7 +160,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         }
     }
 
-    fn run(mut self) -> Result<Map, Trouble> {
+    fn run(mut self) -> Result<Map, ParseFailure> {
         let mut next = Next::Item;
         loop {
             let is_list = matches!(self.innermost().container, Container::List(_));
@@ -178,7 +178,7 @@ impl<'a, 'b> Parser<'a, 'b> {
     }
 
     /// Reads a key and the beginning of its value, or the end of a map or the file.
-    fn entry(&mut self) -> Result<Next, Trouble> {
+    fn entry(&mut self) -> Result<Next, ParseFailure> {
         self.skip_spaces_and_comments();
         let is_root = self.open.len() == 1;
         let position = self.lexer.position();
@@ -234,7 +234,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         if !may_be_empty {
             let found = self.lexer.found();
             let reason = format!("expected a value for {key:?}, but found {found}");
-            return Err(mistake_at(position, reason));
+            return Err(syntax_error_at(position, reason));
         }
         self.reading.unwritten.insert(position, Unwritten::Value);
         self.put(position, Value::Text("".into()))?;
@@ -242,7 +242,7 @@ impl<'a, 'b> Parser<'a, 'b> {
     }
 
     /// Reads a value of a list, or the end of the list.
-    fn element(&mut self) -> Result<Next, Trouble> {
+    fn element(&mut self) -> Result<Next, ParseFailure> {
         self.skip_spaces_and_comments();
         match self.lexer.peek() {
             None => Err(self.unclosed("list").into()),
@@ -251,7 +251,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         }
     }
 
-    fn value(&mut self) -> Result<Next, Trouble> {
+    fn value(&mut self) -> Result<Next, ParseFailure> {
         let position = self.lexer.position();
         let container = match self.lexer.peek() {
             Some(b'{') => Container::Map(BTreeMap::new()),
@@ -266,7 +266,7 @@ impl<'a, 'b> Parser<'a, 'b> {
                     }
                     Scalar::Variable(name) => {
                         let value = self.variable(&name, position)?;
-                        self.note_if_empty(name, &value);
+                        self.record_if_empty(name, &value);
                         value
                     }
                 };
@@ -283,7 +283,7 @@ impl<'a, 'b> Parser<'a, 'b> {
 
     /// Records that the current key's value comes from an empty variable, which is a serious error
     /// for a secret.
-    fn note_if_empty(&mut self, variable: String, value: &Value) {
+    fn record_if_empty(&mut self, variable: String, value: &Value) {
         let is_empty = matches!(value, Value::Text(text) if text.is_empty());
         if is_empty && let Some((_, position)) = self.innermost().key {
             let variable = Unwritten::Variable(variable);
@@ -308,7 +308,7 @@ impl<'a, 'b> Parser<'a, 'b> {
             Some(b'}') if !is_list => return self.close(),
             None if is_root && self.braces == 0 => return Ok(Next::Done),
             None if is_root => {
-                return Err(mistake_at(
+                return Err(syntax_error_at(
                     position,
                     "a '}' is missing at the end of the file",
                 ));
@@ -353,7 +353,7 @@ impl<'a, 'b> Parser<'a, 'b> {
                 self.skip_spaces_and_comments();
                 if self.lexer.peek().is_some() {
                     let reason = "this '}' closes nothing: a '{' before it is missing";
-                    return Err(mistake_at(position, reason));
+                    return Err(syntax_error_at(position, reason));
                 }
             }
         }
@@ -370,10 +370,10 @@ impl<'a, 'b> Parser<'a, 'b> {
         Ok(Next::EndOfItem)
     }
 
-    fn unclosed(&mut self, what: &str) -> Mistake {
+    fn unclosed(&mut self, what: &str) -> SyntaxError {
         let position = self.innermost().position;
         let sign = if what == "map" { '}' } else { ']' };
-        mistake_at(
+        syntax_error_at(
             position,
             format!("this {what} is not closed: the file ends without its '{sign}'"),
         )
@@ -412,7 +412,7 @@ impl<'a, 'b> Parser<'a, 'b> {
                     is_repeated: entries.contains_key(&key),
                     is_respelled,
                     order,
-                    is_referred_to: Cell::new(false),
+                    is_referenced: Cell::new(false),
                 };
                 entries.insert(key, entry);
                 self.reading.entries += 1;
@@ -426,7 +426,7 @@ impl<'a, 'b> Parser<'a, 'b> {
             return Ok(());
         }
         let reason = format!("maps and lists are more than {DEPTH_MAX} deep inside each other");
-        Err(mistake_at(position, reason))
+        Err(syntax_error_at(position, reason))
     }
 
     fn charge(&mut self, position: Position, bytes: usize) -> Lexed<()> {
@@ -439,7 +439,7 @@ impl<'a, 'b> Parser<'a, 'b> {
             "the values of this configuration take more than {} MiB, variables and includes written out",
             EXPANDED_BYTES_MAX >> 20
         );
-        Err(mistake_at(position, reason))
+        Err(syntax_error_at(position, reason))
     }
 }
 

@@ -3,9 +3,10 @@
 //! *Control path.* Pure. A variable's value is charged as if it were written out. An included file
 //! gets its own parser, and cannot see the keys of the file that includes it.
 
-use super::super::quotable::without_content;
+use super::super::quotable::redact_quotations;
 use super::{
-    Container, Fault, Lexed, Lexer, Mistake, Next, Parser, Position, Trouble, Value, mistake_at,
+    ConfigError, Container, Lexed, Lexer, Next, ParseFailure, Parser, Position, SyntaxError, Value,
+    syntax_error_at,
 };
 use super::{INCLUDE_DEPTH_MAX, INCLUDES_MAX};
 use trunkline_base::cold::SortCold;
@@ -27,7 +28,7 @@ impl Parser<'_, '_> {
             });
         for entries in maps {
             if let Some(entry) = entries.get(name) {
-                entry.is_referred_to.set(true);
+                entry.is_referenced.set(true);
                 self.is_respelled |= entry.is_respelled;
                 return Ok(entry.value.clone());
             }
@@ -41,10 +42,10 @@ impl Parser<'_, '_> {
             let text = format!(
                 "variable reference for '{name}' on line {line} could not be parsed: {why}"
             );
-            mistake_at(position, text)
+            syntax_error_at(position, text)
         };
         if name.starts_with("2b$") || name.starts_with("2x$") || name.starts_with("2y$") {
-            return Err(mistake_at(
+            return Err(syntax_error_at(
                 position,
                 "a bcrypt hash that does not begin with $2a$ needs quotes",
             ));
@@ -58,7 +59,7 @@ impl Parser<'_, '_> {
             ));
         }
         let Some(text) = self.reading.surroundings.variable(name) else {
-            return Err(mistake_at(
+            return Err(syntax_error_at(
                 position,
                 format!("variable reference for '{name}' on line {line} can not be found"),
             ));
@@ -80,17 +81,18 @@ impl Parser<'_, '_> {
             // The value may be a secret, so redact it from the reason. That includes names of other
             // variables, which may really be secrets too.
             Err(
-                Trouble::Here(Mistake { reason, .. }) | Trouble::Elsewhere(Fault { reason, .. }),
-            ) => Err(unusable(&without_content(&reason, UNSHOWN_KEY, ""))),
+                ParseFailure::Here(SyntaxError { reason, .. })
+                | ParseFailure::Elsewhere(ConfigError { reason, .. }),
+            ) => Err(unusable(&redact_quotations(&reason, UNSHOWN_KEY, ""))),
         }
     }
 
     /// Adds all entries of another file to the innermost map.
-    pub(super) fn include(&mut self, position: Position) -> Result<Next, Trouble> {
+    pub(super) fn include(&mut self, position: Position) -> Result<Next, ParseFailure> {
         let name = self.lexer.include_path()?;
         let failed = |why: &str| {
             let reason = format!("error parsing include file '{name}', {why}");
-            Trouble::Here(mistake_at(position, reason))
+            ParseFailure::Here(syntax_error_at(position, reason))
         };
         if !self.reading.open_variables.is_empty() {
             return Err(failed(
@@ -112,19 +114,22 @@ impl Parser<'_, '_> {
             )));
         }
         let bytes = self.reading.read(&path).map_err(|why| failed(&why))?;
-        let map = self.reading.file(path, bytes).map_err(Trouble::Elsewhere)?;
+        let map = self
+            .reading
+            .file(path, bytes)
+            .map_err(ParseFailure::Elsewhere)?;
         let mut entries: Vec<_> = map.entries.into_iter().collect();
         entries.sort_cold_by_key(|(_, entry)| entry.order);
         for (key, entry) in entries {
             self.check_depth(position, entry.value.depth())?;
             self.innermost().key = Some((key.clone(), entry.position));
-            let was_referred_to = entry.is_referred_to();
+            let was_referred_to = entry.is_referenced();
             self.is_respelled = entry.is_respelled;
             self.put_closed(entry.position, entry.value);
             if let Container::Map(entries) = &mut self.innermost().container
                 && let Some(own) = entries.get_mut(&key)
             {
-                own.is_referred_to.set(was_referred_to);
+                own.is_referenced.set(was_referred_to);
                 own.is_repeated |= entry.is_repeated;
             }
         }

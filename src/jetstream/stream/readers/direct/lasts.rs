@@ -25,14 +25,14 @@ const LASTS_MAX: usize = 1024;
 /// Maximum number of concurrently arriving messages that a search examines, so that it terminates
 /// under any load. Subjects that first appear after these are newer than the request, and may be
 /// missing.
-const NEWCOMERS_MAX: u32 = 1 << 16;
+const NEW_MESSAGES_MAX: u32 = 1 << 16;
 
 const NO_RESULTS: &[u8] = b"NATS/1.0 404 No Results\r\n\r\n";
 const TOO_MANY: &[u8] = b"NATS/1.0 413 Too Many Results\r\n\r\n";
 const OVERTAKEN: &[u8] = b"NATS/1.0 500 Too Many Messages Were Replaced\r\n\r\n";
 
 #[derive(Debug)]
-pub(super) struct Lasts {
+pub(super) struct MultiLast {
     walk: SubjectWalk,
     from: Sequence,
     /// The time before which the results end, until `up_to` is resolved from it.
@@ -64,12 +64,12 @@ struct Present {
     newcomers: u32,
 }
 
-impl Lasts {
-    pub(super) fn new(request: &MessageRequest, log: &Log, batch: u64, sent: Sent) -> Lasts {
+impl MultiLast {
+    pub(super) fn new(request: &MessageRequest, log: &Log, batch: u64, sent: Sent) -> MultiLast {
         let patterns = request.multi_last.iter().map(String::as_bytes);
         let patterns: Vec<Pattern<'_>> = patterns.filter_map(Pattern::new).collect();
         let names_point = request.up_to_seq > 0 || request.up_to_time.is_some();
-        Lasts {
+        MultiLast {
             present: (!names_point && !patterns.is_empty()).then(|| Present {
                 subjects: BTreeSet::new(),
                 began_at: log.changed(),
@@ -130,7 +130,7 @@ impl Lasts {
                     Rest::More
                 }
                 Walked::End => match &mut self.present {
-                    Some(present) => present.look_at_newcomer(self.walk.filter(), stream.log),
+                    Some(present) => present.visit_new_message(self.walk.filter(), stream.log),
                     None => Rest::Idle,
                 },
             };
@@ -231,7 +231,7 @@ impl Lasts {
             self.found.pop_front();
         }
         if self.sent.last == 0 {
-            stream.tell_missing(to, NO_RESULTS);
+            stream.respond_not_found(to, NO_RESULTS);
             return Rest::Idle;
         }
         let headers = format!(
@@ -249,8 +249,8 @@ impl Lasts {
 impl Present {
     /// Records the subject of the next matching message that arrived during the search. Returns
     /// [`Rest::Idle`] if there is none.
-    fn look_at_newcomer(&mut self, filter: &Filter, log: &Log) -> Rest {
-        if self.newcomers == NEWCOMERS_MAX || self.unseen >= log.next_sequence() {
+    fn visit_new_message(&mut self, filter: &Filter, log: &Log) -> Rest {
+        if self.newcomers == NEW_MESSAGES_MAX || self.unseen >= log.next_sequence() {
             return Rest::Idle;
         }
         match log.next(self.unseen, filter) {

@@ -8,7 +8,7 @@ use super::get::{Search, filter, nanos};
 use crate::api::MessageRequest;
 use crate::json::write_time;
 use crate::stream::Rest;
-use lasts::Lasts;
+use lasts::MultiLast;
 use trunkline_base::budget::price;
 use trunkline_base::bytes::write_decimal;
 use trunkline_log::{Count, Filter, Found, Log, Lookup, Sequence, Stored, ViewId};
@@ -24,7 +24,7 @@ pub(in crate::stream) struct DirectGet {
 enum Wanted {
     One(Search),
     Batch(Batch),
-    Lasts(Box<Lasts>),
+    MultiLast(Box<MultiLast>),
 }
 
 /// A request for the matching messages from a sequence on.
@@ -72,7 +72,7 @@ impl DirectGet {
         };
         let batch = u64::try_from(request.batch).unwrap_or(0);
         let wanted = if !request.multi_last.is_empty() {
-            Wanted::Lasts(Box::new(Lasts::new(request, log, batch, sent)))
+            Wanted::MultiLast(Box::new(MultiLast::new(request, log, batch, sent)))
         } else if batch > 0 {
             let from = request.sequence;
             let filter = match &*request.next {
@@ -130,7 +130,7 @@ impl DirectGet {
                 stream.send_found(to, sequence, *no_headers, may_pass)
             }
             Wanted::Batch(batch) => batch.run(stream, to, *no_headers),
-            Wanted::Lasts(lasts) => lasts.run(stream, to, *no_headers),
+            Wanted::MultiLast(lasts) => lasts.run(stream, to, *no_headers),
         }
     }
 }
@@ -166,7 +166,7 @@ impl Reader<'_> {
     ) -> Rest {
         if self
             .replies
-            .has_no_room_for(self.log, self.awaited(sequence))
+            .is_copy_limit_reached(self.log, self.awaited(sequence))
         {
             return Rest::Reading;
         }
@@ -178,7 +178,7 @@ impl Reader<'_> {
                 if may_pass() {
                     return Rest::More;
                 } else {
-                    self.tell_missing(to, NOT_FOUND)
+                    self.respond_not_found(to, NOT_FOUND)
                 }
             }
             Outcome::Sent(_) => {}
@@ -197,7 +197,7 @@ impl Reader<'_> {
     }
 
     /// Responds with a status that says that no message matches.
-    fn tell_missing(&mut self, to: &[u8], status: &[u8]) {
+    fn respond_not_found(&mut self, to: &[u8], status: &[u8]) {
         if self.awaits_all {
             self.answer(to, status, b"")
         } else {
@@ -329,7 +329,7 @@ impl Batch {
                     return stream.pause(to);
                 }
                 Found::End if self.sent.last == 0 => {
-                    stream.tell_missing(to, NOT_FOUND);
+                    stream.respond_not_found(to, NOT_FOUND);
                     return Rest::Idle;
                 }
                 Found::End => return self.end(stream, to, pending),

@@ -7,7 +7,7 @@
 //! - The parser requests at most [`LINE_BYTES_MAX`] bytes before it knows a message's size.
 
 use super::{Announced, Groups, LINE_BYTES_MAX, RouteOp, WEIGHT_MAX};
-use crate::protocol::message::{LooseMessage, Message, UniformBatch, narrow};
+use crate::protocol::message::{Message, NonCanonicalMessage, UniformBatch, narrow};
 use crate::protocol::parser::{is_blank, parse_number, repetitions};
 use std::fmt;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
@@ -184,14 +184,14 @@ fn message<'a>(
         && skip_word(&mut usual, header_text)
         && usual.strip_suffix(b"\r\n") == Some(size_text);
     if !is_usual {
-        let message = LooseMessage {
+        let message = NonCanonicalMessage {
             subject,
             reply,
             header_len,
             lengths: [header_len.map_or(b"", |_| header_text), size_text],
             body: &bytes[line.len()..len],
         };
-        let op = RouteOp::LooseMessage {
+        let op = RouteOp::NonCanonicalMessage {
             origin,
             account,
             groups,

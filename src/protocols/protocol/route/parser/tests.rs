@@ -27,12 +27,12 @@ fn shown(bytes: &[u8], limits: &RouteLimits) -> String {
     let mut scratch = Vec::new();
     let (account, groups, message) = match op(bytes, limits) {
         RouteOp::Messages { account, uniform } => (account, Groups::default(), uniform.first),
-        RouteOp::LooseMessage {
+        RouteOp::NonCanonicalMessage {
             origin: _,
             account,
             groups,
             message,
-        } => (account, groups, message.tighten(&mut scratch)),
+        } => (account, groups, message.canonicalize_tail(&mut scratch)),
         other => panic!("{other:?}"),
     };
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
@@ -138,12 +138,17 @@ fn shown_as(bytes: &[u8], limits: &RouteLimits, is_leaf: bool) -> Result<String,
         RouteOp::Messages { account, uniform } => {
             (&b""[..], account, Groups::default(), uniform.first)
         }
-        RouteOp::LooseMessage {
+        RouteOp::NonCanonicalMessage {
             origin,
             account,
             groups,
             message,
-        } => (origin, account, groups, message.tighten(&mut scratch)),
+        } => (
+            origin,
+            account,
+            groups,
+            message.canonicalize_tail(&mut scratch),
+        ),
         RouteOp::Interest(it) => {
             let words = [it.origin, it.account, it.pattern, it.queue].join(&b'/');
             return Ok(format!("{} {}", String::from_utf8_lossy(&words), it.weight));

@@ -1,13 +1,13 @@
 //! Tests that startup errors explain what is wrong with the server's certificates and keys.
 
 use super::super::Acceptor;
-use super::super::pair::{Purpose, TODAY, TestWorld, block};
+use super::super::pair::{Purpose, TODAY, TestTlsEnvironment, block};
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::tls::CertificateFiles;
 
 #[test]
 fn errors_name_the_faulty_file() {
-    let mut world = TestWorld::new();
+    let mut world = TestTlsEnvironment::new();
     world.put("empty.pem", "");
     world.put(
         "broken.pem",
@@ -77,7 +77,7 @@ fn errors_name_the_faulty_file() {
 
 #[test]
 fn a_short_rsa_key_is_an_error_with_its_length() {
-    let mut world = TestWorld::new();
+    let mut world = TestTlsEnvironment::new();
     world.put("short.pem", SHORT_RSA_CERTIFICATE);
     world.put("short.key", SHORT_RSA_KEY);
     let mut tls = block();
@@ -134,7 +134,7 @@ ngSgrQbD3XXYrKd8PqtOolATL61xDz7BFdo5oiGCxwAdGtSKFV4Rg5EJazYCGmsy\n\
 
 #[test]
 fn an_expired_own_certificate_is_a_warning() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     assert!(world.acceptor(&block()).warnings().is_empty());
     world.set_today(TODAY + 366 * 86_400);
     assert_eq!(

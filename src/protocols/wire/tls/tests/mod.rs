@@ -4,11 +4,12 @@ mod files;
 
 use super::handshake::{Progress, TlsHandshake, WAITING_BYTES_MAX};
 use super::pair::{
-    Peer, Purpose, TODAY, TestWorld, block, each_suite, params, versions, without_resumption,
+    Peer, Purpose, TODAY, TestTlsEnvironment, block, each_suite, params, versions,
+    without_resumption,
 };
 use super::peer::PeerCertificate;
 use super::stream::{Ending, Opened, Stream};
-use super::{Acceptor, Failure, Secured, algorithms};
+use super::{Acceptor, Failure, TlsInfo, algorithms};
 use proptest::prelude::*;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::client::{Resumption, Tls12Resumption};
@@ -17,7 +18,7 @@ use rustls::{AlertDescription, ClientConfig, HandshakeKind};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::budget::Budget;
-use trunkline_base::limits::HELPING_STEPS;
+use trunkline_base::limits::TIME_SLICE_STEPS;
 use trunkline_base::rng::Rng;
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::tls::{CURVES, CertificateFiles, TlsVersion, available};
@@ -30,7 +31,7 @@ fn cut(chance: &mut Rng, bytes: &[u8]) -> usize {
 
 struct Joined {
     stream: Stream,
-    secured: Secured,
+    secured: TlsInfo,
     /// The bytes received after the handshake.
     rest: Vec<u8>,
 }
@@ -85,13 +86,13 @@ fn join(
     }
 }
 
-fn joined(tls: &Tls, world: &TestWorld, client: ClientConfig) -> Result<Secured, Failure> {
+fn joined(tls: &Tls, world: &TestTlsEnvironment, client: ClientConfig) -> Result<TlsInfo, Failure> {
     let acceptor = world.acceptor(tls);
     let mut peer = Peer::new(client, "localhost");
     join(&acceptor, &mut peer, b"", 1).map(|joined| joined.secured)
 }
 
-fn any_client(world: &TestWorld, shown: Option<&str>) -> ClientConfig {
+fn any_client(world: &TestTlsEnvironment, shown: Option<&str>) -> ClientConfig {
     world.client(aws_lc_rs::default_provider(), shown)
 }
 
@@ -136,7 +137,7 @@ fn seal(stream: &mut Stream, slices: &[&[u8]]) -> Vec<u8> {
 
 #[test]
 fn every_suite_works_in_both_directions() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     for (seed, provider) in (0..).zip(each_suite()) {
         let chance = &mut Rng::from_seed(seed);
@@ -171,7 +172,7 @@ fn every_suite_works_in_both_directions() {
 
 #[test]
 fn the_server_prefers_its_own_order_in_both_versions() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let of = |tls: &Tls, client| joined(tls, &world, client).map(|secured| versions(&secured));
     let any = of(&block(), any_client(&world, None)).unwrap();
     assert_eq!(any, ("1.3", "TLS_AES_128_GCM_SHA256"));
@@ -194,7 +195,7 @@ fn the_server_prefers_its_own_order_in_both_versions() {
 
 #[test]
 fn a_client_may_know_one_curve_only() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     for curve in available(CURVES) {
         let mut provider = algorithms::provider(&[], &[curve.to_owned()]).unwrap();
         let secured = joined(&block(), &world, world.client(provider.clone(), None));
@@ -210,13 +211,13 @@ fn a_client_may_know_one_curve_only() {
 
 #[test]
 fn a_client_certificate_is_required_and_verified() {
-    let mut world = TestWorld::new();
+    let mut world = TestTlsEnvironment::new();
     world.issue("alice", &["alice.acme.de"], Purpose::Client);
     world.issue("server-only", &["x"], Purpose::Server);
     let mut past = params("late", &["late"]);
     past.not_after = rcgen::date_time_ymd(2025, 6, 1);
     world.issue_as("late", past, Purpose::Client);
-    let mut stranger = TestWorld::new();
+    let mut stranger = TestTlsEnvironment::new();
     stranger.issue("eve", &["eve"], Purpose::Client);
     for name in ["eve.pem", "eve.key"] {
         let text = String::from_utf8(stranger.text(name).to_vec()).unwrap();
@@ -255,7 +256,7 @@ fn a_client_certificate_is_required_and_verified() {
 
 #[test]
 fn a_refused_client_gets_an_alert_with_the_reason() {
-    let mut world = TestWorld::new();
+    let mut world = TestTlsEnvironment::new();
     world.issue("server-only", &["x"], Purpose::Server);
     let tls = Tls {
         verify: true,
@@ -275,7 +276,7 @@ fn a_refused_client_gets_an_alert_with_the_reason() {
 
 #[test]
 fn only_pinned_keys_are_accepted() {
-    let mut world = TestWorld::new();
+    let mut world = TestTlsEnvironment::new();
     world.issue("alice", &["alice"], Purpose::Client);
     world.issue("bob", &["bob"], Purpose::Client);
     let mut tls = Tls {
@@ -321,7 +322,7 @@ fn with_unreadable_names(common_name: &str) -> CertificateParams {
 
 #[test]
 fn an_unreadable_certificate_is_not_replaced_by_the_next() {
-    let mut world = TestWorld::new();
+    let mut world = TestTlsEnvironment::new();
     world.issue("low", &["low"], Purpose::Client);
     world.issue_as("forged", with_unreadable_names("low"), Purpose::Client);
     // Every client can make such a certificate, or have a copy of the real one.
@@ -377,7 +378,7 @@ fn an_unreadable_certificate_is_not_replaced_by_the_next() {
 
 #[test]
 fn a_client_gets_the_certificate_with_the_name_it_asks_for() {
-    let mut world = TestWorld::new();
+    let mut world = TestTlsEnvironment::new();
     world.issue("other", &["other.acme.de", "*.wild.de"], Purpose::Server);
     let mut tls = block();
     tls.certificates.push(CertificateFiles {
@@ -398,7 +399,7 @@ fn a_client_gets_the_certificate_with_the_name_it_asks_for() {
 
 #[test]
 fn any_shard_resumes_a_session() {
-    let mut world = TestWorld::new();
+    let mut world = TestTlsEnvironment::new();
     world.issue("alice", &["alice"], Purpose::Client);
     for (verify, shown) in [(false, None), (true, Some("alice"))] {
         let acceptor = world.acceptor(&Tls { verify, ..block() });
@@ -423,7 +424,7 @@ fn any_shard_resumes_a_session() {
 /// As in Go, such a session is not resumed, so that the client learns why.
 #[test]
 fn a_session_is_not_resumed_once_its_certificate_has_expired() {
-    let mut world = TestWorld::new();
+    let mut world = TestTlsEnvironment::new();
     let mut soon = params("soon", &["soon"]);
     soon.not_after = rcgen::date_time_ymd(2026, 1, 1);
     world.issue_as("soon", soon, Purpose::Client);
@@ -470,7 +471,7 @@ fn a_session_is_not_resumed_once_its_certificate_has_expired() {
 
 #[test]
 fn a_peer_without_tls_gets_no_alert() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     let refuse = |bytes: &[u8]| {
         let mut handshake = TlsHandshake::new(&acceptor).unwrap();
@@ -505,7 +506,7 @@ fn a_peer_without_tls_gets_no_alert() {
 
 #[test]
 fn keys_are_updated_by_either_side() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     let mut peer = Peer::new(any_client(&world, None), "localhost");
     let mut stream = join(&acceptor, &mut peer, b"", 2).unwrap().stream;
@@ -525,7 +526,7 @@ fn keys_are_updated_by_either_side() {
 
 #[test]
 fn a_worn_key_is_updated_or_the_connection_ends() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     for provider in each_suite() {
         let mut peer = Peer::new(world.client(provider, None), "localhost");
@@ -534,10 +535,10 @@ fn a_worn_key_is_updated_or_the_connection_ends() {
             secured,
             ..
         } = join(&acceptor, &mut peer, b"", 2).unwrap();
-        stream.wear_out(1);
+        stream.exhaust_key(1);
         let sealed = stream.seal([&b"x"[..]].into_iter(), 1, &mut Vec::new());
         assert_eq!(sealed, Ok(()), "one more is allowed: {secured:?}");
-        stream.wear_out(0);
+        stream.exhaust_key(0);
         let mut sealed = Vec::new();
         let verdict = stream.seal([&b"y"[..]].into_iter(), 1, &mut sealed);
         let is_1_3 = secured.version == "1.3";
@@ -554,7 +555,7 @@ fn a_worn_key_is_updated_or_the_connection_ends() {
 
 #[test]
 fn both_sides_can_close_in_order() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     for provider in each_suite() {
         let mut peer = Peer::new(
@@ -586,7 +587,7 @@ fn both_sides_can_close_in_order() {
 
 #[test]
 fn a_flipped_bit_ends_the_connection_and_gives_no_bytes() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     for (seed, provider) in (0..).zip(each_suite()) {
         let chance = &mut Rng::from_seed(seed);
@@ -617,7 +618,7 @@ fn a_flipped_bit_ends_the_connection_and_gives_no_bytes() {
 
 #[test]
 fn a_record_that_is_a_byte_too_long_ends_the_connection() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     for provider in each_suite() {
         let announce = |more: u16| {
@@ -650,7 +651,7 @@ fn a_record_that_is_a_byte_too_long_ends_the_connection() {
 
 #[test]
 fn records_without_data_are_limited() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     let mut peer = Peer::new(any_client(&world, None), "localhost");
     let mut stream = join(&acceptor, &mut peer, b"", 2).unwrap().stream;
@@ -673,7 +674,7 @@ fn records_without_data_are_limited() {
 /// New keys or a record for each byte must not delay other connections.
 #[test]
 fn tiny_records_use_up_a_budget() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     for (is_updated, records_max) in [(true, 64), (false, 512)] {
         let mut peer = Peer::new(any_client(&world, None), "localhost");
@@ -685,7 +686,7 @@ fn tiny_records_use_up_a_budget() {
             }
             sealed.extend(peer.says(b"+"));
         }
-        let mut budget = Budget::of(HELPING_STEPS);
+        let mut budget = Budget::of(TIME_SLICE_STEPS);
         let mut records = 0;
         let opened = stream.open(&mut sealed, &mut Vec::new(), |opened| {
             records += 1;
@@ -699,7 +700,7 @@ fn tiny_records_use_up_a_budget() {
 
 #[test]
 fn many_key_update_requests_get_one_answer() {
-    let world = TestWorld::new();
+    let world = TestTlsEnvironment::new();
     let acceptor = world.acceptor(&block());
     let mut peer = Peer::new(any_client(&world, None), "localhost");
     let mut stream = join(&acceptor, &mut peer, b"", 2).unwrap().stream;
@@ -723,7 +724,7 @@ proptest! {
     /// Arbitrary bytes never complete a handshake, and never cause a panic.
     #[test]
     fn a_handshake_takes_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..2000), looks_right: bool) {
-        let world = TestWorld::new();
+        let world = TestTlsEnvironment::new();
         let mut handshake = TlsHandshake::new(&world.acceptor(&block())).unwrap();
         let mut incoming = if looks_right { vec![0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3] } else { Vec::new() };
         incoming.extend(bytes);

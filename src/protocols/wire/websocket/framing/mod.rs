@@ -28,11 +28,11 @@ const BROWSER_FRAME_MAX: usize = 4096;
 /// Number of compressed bytes between budget checks. They inflate to at most 258 KiB.
 const COMPRESSED_PART_MAX: usize = 256;
 /// Maximum inflated message size for an unauthenticated client.
-const UNKNOWN_BYTES_MAX: usize = 16 * 1024;
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 
 /// The options negotiated by the upgrade request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Agreement {
+pub struct NegotiatedOptions {
     pub compresses: bool,
     /// The client need not mask its frames.
     pub without_masks: bool,
@@ -52,7 +52,7 @@ pub enum Browser {
 #[derive(Debug)]
 pub struct Framing {
     policy: Arc<Policy>,
-    agreement: Agreement,
+    agreement: NegotiatedOptions,
     head: PartialHead,
     /// The frame whose payload is being received.
     frame: Option<Frame>,
@@ -111,7 +111,7 @@ impl From<Unreadable> for End {
 }
 
 impl Framing {
-    pub fn new(policy: Arc<Policy>, agreement: Agreement) -> Framing {
+    pub fn new(policy: Arc<Policy>, agreement: NegotiatedOptions) -> Framing {
         Framing {
             policy,
             agreement,
@@ -134,9 +134,9 @@ impl Framing {
             takes_leafs: false,
             takes_mqtt: false,
         };
-        let agreement = Agreement {
+        let agreement = NegotiatedOptions {
             without_masks: true,
-            ..Agreement::default()
+            ..NegotiatedOptions::default()
         };
         Framing {
             masks: masks.map(Box::new),
@@ -254,7 +254,7 @@ impl Framing {
         match frame.head.opcode {
             Opcode::Ping => self.ping = Some(std::mem::take(&mut self.control)),
             Opcode::Pong => {}
-            Opcode::Close => return Err(self.hear_close()),
+            Opcode::Close => return Err(self.handle_close_frame()),
             _ if !frame.head.is_final => {}
             _ => {
                 if let Some(Message::Compressed(message)) = self.message.take() {
@@ -268,7 +268,7 @@ impl Framing {
     }
 
     /// Handles the peer's close frame, whose payload is echoed back.
-    fn hear_close(&mut self) -> End {
+    fn handle_close_frame(&mut self) -> End {
         let payload = std::mem::take(&mut self.control);
         let Some((code, text)) = payload.split_first_chunk::<2>() else {
             if !payload.is_empty() {
@@ -321,12 +321,12 @@ impl Framing {
     }
 
     /// Whether a pong is pending.
-    pub fn owes_pong(&self) -> bool {
+    pub fn has_pending_pong(&self) -> bool {
         self.ping.is_some()
     }
 
     /// Appends the pending pong to `into`, if any.
-    pub fn answer_ping(&mut self, into: &mut Vec<u8>) {
+    pub fn write_pending_pong(&mut self, into: &mut Vec<u8>) {
         if let Some(payload) = self.ping.take() {
             self.write_frame(Opcode::Pong, &payload, into);
         }
@@ -342,7 +342,7 @@ impl Framing {
     /// batch can be sent unchanged. Returns whether it can. If not, call [`Framing::wrap`].
     #[inline]
     pub fn begin_batch(&mut self, len: usize, codec: &Codec, into: &mut Vec<u8>) -> bool {
-        self.answer_ping(into);
+        self.write_pending_pong(into);
         let is_split = self.agreement.browser.is_some() && len > BROWSER_FRAME_MAX;
         let is_deflated = self.deflates(codec) && len > COMPRESSED_MIN;
         let is_plain = !is_split && !is_deflated && self.masks.is_none();
@@ -412,9 +412,9 @@ impl Framing {
 /// Maximum inflated size of a compressed message.
 fn longest(policy: &Policy, is_known: bool) -> usize {
     if is_known {
-        policy.payload_max.max(UNKNOWN_BYTES_MAX)
+        policy.payload_max.max(UNAUTHENTICATED_BYTES_MAX)
     } else {
-        UNKNOWN_BYTES_MAX
+        UNAUTHENTICATED_BYTES_MAX
     }
 }
 

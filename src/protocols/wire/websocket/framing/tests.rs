@@ -45,7 +45,7 @@ impl Reader for Session {
     }
 }
 
-fn framing(agreement: Agreement) -> Framing {
+fn framing(agreement: NegotiatedOptions) -> Framing {
     let policy = Policy {
         options: Websocket::default(),
         payload_max: 100_000,
@@ -56,9 +56,9 @@ fn framing(agreement: Agreement) -> Framing {
 }
 
 fn compressing() -> Framing {
-    framing(Agreement {
+    framing(NegotiatedOptions {
         compresses: true,
-        ..Agreement::default()
+        ..NegotiatedOptions::default()
     })
 }
 
@@ -156,7 +156,7 @@ proptest! {
 fn broken_rules_end_the_connection_with_the_texts_of_nats_server() {
     let unmasked = |payload: &[u8]| {
         let mut bytes = Vec::new();
-        framing(Agreement::default()).write_frame(Opcode::Binary, payload, &mut bytes);
+        framing(NegotiatedOptions::default()).write_frame(Opcode::Binary, payload, &mut bytes);
         bytes
     };
     let begun = || frame(Opcode::Binary, false, false, b"a");
@@ -183,14 +183,14 @@ fn broken_rules_end_the_connection_with_the_texts_of_nats_server() {
         (close(1005), "invalid close status code 1005"),
         (close(2000), "invalid close status code 2000"),
     ] {
-        let (end, close_payload) = end_of(&mut framing(Agreement::default()), bytes);
+        let (end, close_payload) = end_of(&mut framing(NegotiatedOptions::default()), bytes);
         assert_eq!(end, Some(StreamEnd::Malformed(text.to_owned())));
         assert_eq!(close_payload[2..4], 1002_u16.to_be_bytes());
         assert_eq!(&close_payload[4..], text.as_bytes());
     }
-    let mut without_masks = framing(Agreement {
+    let mut without_masks = framing(NegotiatedOptions {
         without_masks: true,
-        ..Agreement::default()
+        ..NegotiatedOptions::default()
     });
     let mut session = Session::with(10);
     open(&mut without_masks, unmasked(b"PING"), &mut session);
@@ -201,7 +201,7 @@ fn broken_rules_end_the_connection_with_the_texts_of_nats_server() {
 fn a_client_that_closes_hears_its_own_words() {
     let closed = |payload: &[u8]| {
         let bytes = frame(Opcode::Close, true, false, payload);
-        end_of(&mut framing(Agreement::default()), bytes)
+        end_of(&mut framing(NegotiatedOptions::default()), bytes)
     };
     let own = [&1000_u16.to_be_bytes()[..], b"bye"].concat();
     for (payload, answer) in [
@@ -217,7 +217,7 @@ fn a_client_that_closes_hears_its_own_words() {
 
 #[test]
 fn a_session_that_ends_says_why() {
-    let mut framing = framing(Agreement::default());
+    let mut framing = framing(NegotiatedOptions::default());
     framing.part(1008, &"ö".repeat(100));
     let mut close_payload = Vec::new();
     framing.say_goodbye(&mut close_payload);
@@ -230,15 +230,15 @@ fn a_session_that_ends_says_why() {
 
 #[test]
 fn the_newest_ping_is_answered() {
-    let mut framing = framing(Agreement::default());
+    let mut framing = framing(NegotiatedOptions::default());
     for text in ["one", "two"] {
         let ping = frame(Opcode::Ping, true, false, text.as_bytes());
         open(&mut framing, ping, &mut Session::with(10));
     }
     let mut answer = Vec::new();
-    framing.answer_ping(&mut answer);
+    framing.write_pending_pong(&mut answer);
     assert_eq!(answer, b"\x8a\x03two");
-    assert!(!framing.owes_pong());
+    assert!(!framing.has_pending_pong());
 }
 
 #[test]
@@ -254,8 +254,8 @@ fn compressed_messages_have_limits_before_and_after_the_login() {
         open(&mut compressing(), bytes, &mut session).end.is_some()
     };
     assert!(!is_refused(bomb(100_000), true) && is_refused(bomb(100_001), true));
-    assert!(!is_refused(bomb(UNKNOWN_BYTES_MAX), false));
-    assert!(is_refused(bomb(UNKNOWN_BYTES_MAX + 1), false));
+    assert!(!is_refused(bomb(UNAUTHENTICATED_BYTES_MAX), false));
+    assert!(is_refused(bomb(UNAUTHENTICATED_BYTES_MAX + 1), false));
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn compressed_bytes_that_give_nothing_are_charged_for() {
 }
 
 /// What a client reads from the frames of one batch: the payloads, and the frames' sizes.
-fn wrapped(agreement: Agreement, batch: &[u8], codec: &mut Codec) -> (Vec<u8>, Vec<usize>) {
+fn wrapped(agreement: NegotiatedOptions, batch: &[u8], codec: &mut Codec) -> (Vec<u8>, Vec<usize>) {
     let mut framing = framing(agreement);
     let mut bytes = Vec::new();
     if framing.begin_batch(batch.len(), codec, &mut bytes) {
@@ -313,10 +313,10 @@ fn batches_become_frames_that_the_client_can_read() {
     let batch: Vec<u8> = noise(50_000);
     for compresses in [false, true] {
         for browser in [None, Some(Browser::Safari), Some(Browser::Other)] {
-            let agreement = Agreement {
+            let agreement = NegotiatedOptions {
                 compresses,
                 browser,
-                ..Agreement::default()
+                ..NegotiatedOptions::default()
             };
             for len in [1, 64, 65, 4_096, 4_097, batch.len()] {
                 let (plain, sizes) = wrapped(agreement, &batch[..len], &mut Codec::default());
@@ -342,10 +342,10 @@ fn batches_beyond_the_budget_of_a_turn_leave_uncompressed() {
     let batch = vec![b'a'; 64 * 1024];
     let mut codec = Codec::default();
     for browser in [None, Some(Browser::Safari), Some(Browser::Other)] {
-        let agreement = Agreement {
+        let agreement = NegotiatedOptions {
             compresses: true,
             browser,
-            ..Agreement::default()
+            ..NegotiatedOptions::default()
         };
         codec.begin_turn();
         let are_compressed = [(); 3].map(|()| {

@@ -73,7 +73,7 @@ pub struct SinkParts<'a> {
 pub struct SinkBatch {
     entries: Vec<Entry>,
     runs: Vec<Span>,
-    rare: Vec<Rare>,
+    rare: Vec<RareFields>,
     /// Subjects and tails, separated by one byte as on the wire.
     copied: Vec<u8>,
     /// Memory used by the messages.
@@ -114,7 +114,7 @@ struct Span {
 
 /// Fields that few messages need, stored out of line.
 #[derive(Debug)]
-struct Rare {
+struct RareFields {
     /// The tail, if it is not copied.
     shared: Option<Bytes>,
     trace: Option<StreamTicket>,
@@ -149,12 +149,12 @@ impl SinkBatch {
         let mut rare = NOT_RARE;
         if shared.is_some() || !is_ordinary {
             rare = short(self.rare.len());
-            self.rare.push(Rare {
+            self.rare.push(RareFields {
                 shared: shared.cloned(),
                 trace,
                 is_refused,
             });
-            self.bytes += size_of::<Rare>();
+            self.bytes += size_of::<RareFields>();
         }
         let alike = (incoming.key, incoming.sender.origin(), incoming.is_imported);
         let uniform = self.join_run(alike, is_ordinary, 1);

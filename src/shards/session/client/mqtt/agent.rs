@@ -174,7 +174,7 @@ impl Agent {
         let has_links = context.settings.options.has_peers();
         let uplink = context.requests.uplinks.of(self.account);
         let beats = if has_links {
-            uplink.beats_beside(index)
+            uplink.heartbeats_for_other_stores(index)
         } else {
             Vec::new()
         };
@@ -317,11 +317,11 @@ impl Agent {
                 format!("Could not create the MQTT stream of account {account:?}: {why:.200}");
             context
                 .log
-                .add_seldom(context.now, Level::Error, &text, text.clone());
+                .add_rate_limited(context.now, Level::Error, &text, text.clone());
         }
     }
 
-    fn hear_frame(&mut self, frame: &Frame<'_>, context: &mut Context<'_>) {
+    fn handle_store_frame(&mut self, frame: &Frame<'_>, context: &mut Context<'_>) {
         let index = store_of_generation(frame.generation);
         let uplink = context.requests.uplinks.touch(self.account);
         let store = uplink.stores.get_mut(usize::from(index));
@@ -334,10 +334,10 @@ impl Agent {
             uplink.outage.is_cut_off = uplink.longest_silence() >= CUT_OFF_SILENCE_MIN;
         }
         if frame.is_large() {
-            uplink.excuse_silence(context.now);
+            uplink.credit_large_frame(context.now);
         }
         if frame.kind == Kind::Layout {
-            return self.hear_layout(frame.record(), context);
+            return self.handle_layout(frame.record(), context);
         } else if index == 0 && !frame.is_empty() && !uplink.lease.is_offered() {
             // Cleared again if this frame contains the store's welcome.
             uplink.outage.has_old_store = true;
@@ -374,7 +374,7 @@ impl Agent {
     /// Handles the first store's rejection of a channel because the account's store layout has
     /// changed.
     #[cold]
-    fn hear_layout(&mut self, layout: Option<Layout>, context: &mut Context<'_>) {
+    fn handle_layout(&mut self, layout: Option<Layout>, context: &mut Context<'_>) {
         let uplink = self.uplink(context);
         let is_news = |it: &Layout| it.is_valid() && *it != uplink.layout;
         let Some(layout) = layout.filter(is_news).filter(|_| !uplink.stores[0].is_open) else {
@@ -393,7 +393,7 @@ impl Agent {
                 context.settings.accounts.name(self.account),
                 layout.count
             );
-            (context.log).add_seldom(context.now, Level::Warn, &text, text.clone());
+            (context.log).add_rate_limited(context.now, Level::Warn, &text, text.clone());
         }
     }
 
@@ -412,7 +412,7 @@ impl Agent {
             // The timer fired for another store.
         } else if !is_open {
             self.try_to_open(index, context);
-            cut_off::review_silence(self.account, timeout, context);
+            cut_off::check_store_timeout(self.account, timeout, context);
         } else if now.since(heard_at) > BEAT_EVERY + timeout {
             self.reset(index, context);
         } else {
@@ -434,7 +434,7 @@ fn wanted_stores(context: &Context<'_>) -> u8 {
 
 /// Whether this is the subject on which an agent receives JetStream API responses. No frames are
 /// read there.
-pub(in crate::session) fn is_for_api_answers(subject: &[u8]) -> bool {
+pub(in crate::session) fn is_api_response_subject(subject: &[u8]) -> bool {
     let rest = subject.strip_prefix(PRIVATE_PREFIX.as_bytes());
     rest.is_some_and(|rest| rest.starts_with(b"agent.") && rest.ends_with(b".api"))
 }
@@ -472,7 +472,7 @@ impl Role for Agent {
                     _ if matches!(message.key, NOTICES | OWN_NOTICES) => {
                         cut_off::handle_notice(self.account, message.payload, context)
                     }
-                    Some(frame) => self.hear_frame(&frame, context),
+                    Some(frame) => self.handle_store_frame(&frame, context),
                     None => {}
                 }
             }

@@ -121,7 +121,11 @@ impl Uplink {
 }
 
 /// Enters the cut-off state if a channel is not open, and has been silent for too long.
-pub(super) fn review_silence(account: AccountId, timeout: Duration, context: &mut Context<'_>) {
+pub(super) fn check_store_timeout(
+    account: AccountId,
+    timeout: Duration,
+    context: &mut Context<'_>,
+) {
     if context.requests.uplinks.of(account).longest_silence() >= timeout.max(CUT_OFF_SILENCE_MIN) {
         begin(account, context);
     }
@@ -144,7 +148,7 @@ fn begin(account: AccountId, context: &mut Context<'_>) {
         }
     );
     context.requests.uplinks.touch(account).visit_connections();
-    (context.log).add_seldom(context.now, Level::Warn, &text, text.clone());
+    (context.log).add_rate_limited(context.now, Level::Warn, &text, text.clone());
 }
 
 pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mut Context<'_>) {
@@ -286,7 +290,7 @@ impl Device {
     }
 
     /// Handles another connection's announcement of the same client ID.
-    pub(super) fn meet_rival(
+    pub(super) fn handle_rival_announcement(
         &mut self,
         user: &mut ConnectedUser,
         rival: Rank,

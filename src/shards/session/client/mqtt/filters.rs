@@ -221,7 +221,7 @@ impl FilterSet {
     ) -> bool {
         self.iter().any(|filter| {
             let Subscription { group, pattern, .. } = filter.subscription();
-            context.router.charge(permissions.price_of_subscribe());
+            context.router.charge(permissions.subscribe_check_cost());
             !permissions.device_may_subscribe(pattern, group)
         })
     }
@@ -245,7 +245,7 @@ pub(super) fn may_get(
     user.granted.as_ref().is_none_or(|granted| {
         context
             .router
-            .charge(granted.permissions().price_of_subscribe());
+            .charge(granted.permissions().subscribe_check_cost());
         granted.permissions().device_may_subscribe(subject, group)
     })
 }

@@ -56,7 +56,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::limits::UNPROVEN_BYTES_MAX;
+use trunkline_base::limits::UNAUTHENTICATED_BYTES_MAX;
 use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_mqtt::records::SessionSettings;
 use trunkline_protocols::protocol::mqtt::packet::{self, Head, Packet};
@@ -309,7 +309,7 @@ impl Client {
         let is_checking = self.intake.is_checking();
         let device = self.device();
         device.heard_at = context.now;
-        if is_checking && device.buffer.len() + bytes.len() > UNPROVEN_BYTES_MAX {
+        if is_checking && device.buffer.len() + bytes.len() > UNAUTHENTICATED_BYTES_MAX {
             return Err(device_of(&mut self.device).fail(
                 &mut self.user,
                 Fault(
@@ -690,7 +690,7 @@ impl Device {
 fn code_of(why: CloseReason, is_lame_duck: bool) -> Option<Reason> {
     Some(match why {
         CloseReason::ClientClosed | CloseReason::Reconfigured => return None,
-        _ if why.is_beyond_sending() => return None,
+        _ if why.prevents_sending() => return None,
         CloseReason::AuthenticationTimeout
         | CloseReason::AuthenticationFailure(_)
         | CloseReason::ProxyNotTrusted

@@ -104,7 +104,7 @@ impl Device {
                 user.endpoint.count(failure, context);
             }
             let Some(id) = kept else { break };
-            self.tell_store(
+            self.send_to_store(
                 user,
                 To::SenderOf(id),
                 &Request::Done { token, id },
@@ -166,14 +166,14 @@ impl Device {
         if qos == 2 && !self.accept_id(id, context)? && !is_persistent
             || is_once && self.holders_of(user, id, context)? != 0
         {
-            return self.answer_in_turn(user, pending, context);
+            return self.respond_in_order(user, pending, context);
         }
         let subject = match user.admit(subject, context) {
             Ok(subject) => subject,
-            Err(Withheld::Unmapped) => return self.answer_in_turn(user, pending, context),
+            Err(Withheld::Unmapped) => return self.respond_in_order(user, pending, context),
             Err(Withheld::Forbidden) => {
                 let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
-                return self.answer_in_turn(user, refusal, context);
+                return self.respond_in_order(user, refusal, context);
             }
         };
         let mut is_for_store = publish.is_retained || sparkplug::certificate_of(&subject).is_some();
@@ -225,7 +225,7 @@ impl Device {
             true => None,
             false if !user.admits_envelope(&subject, b"", headers, context) => {
                 let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
-                return self.answer_in_turn(user, refusal, context);
+                return self.respond_in_order(user, refusal, context);
             }
             false => (self.reply_subject(user, properties, context))
                 .filter(|reply| user.admits_envelope(&subject, reply, b"", context)),
@@ -238,7 +238,7 @@ impl Device {
         if qos == 0 && (!is_for_store || cannot_retain(user, &subject, context)) {
             return Ok(());
         } else if !is_for_store {
-            return self.answer_in_turn(user, pending, context);
+            return self.respond_in_order(user, pending, context);
         }
         if publish.is_retained
             && let Some(named) = with_retainer(user, headers, payload.len(), context)
@@ -371,7 +371,7 @@ impl Device {
             Ack::Pubrel => self.release_id(user, id, context),
             Ack::Pubrec if !reason.is_failure() && is_kept => {
                 outboxes.with_window(slot, |window, _, _| window.note_received(id));
-                self.tell_store(
+                self.send_to_store(
                     user,
                     To::SenderOf(id),
                     &Request::Received { token, id },
@@ -387,7 +387,7 @@ impl Device {
                 let passed = outboxes.with_window(slot, |window, _, into| window.finish(id, into));
                 context.router.charge(passed.unwrap_or(0) / 8);
                 if is_kept {
-                    self.tell_store(
+                    self.send_to_store(
                         user,
                         To::SenderOf(id),
                         &Request::Done { token, id },
@@ -414,7 +414,7 @@ impl Device {
         let token = self.token;
         let pending = Pending::now(Answer::Ack(Ack::Pubcomp), id, reason);
         if !self.is_persistent {
-            return self.answer_in_turn(user, pending, context);
+            return self.respond_in_order(user, pending, context);
         }
         // If no store holds the identifier, the first one responds.
         let holders = To::Stores(self.holders_of(user, id, context)?.max(1));

@@ -75,7 +75,7 @@ impl Pending {
 impl Device {
     /// Sends a request that gets no response. Returns the stores that it was sent to.
     #[inline]
-    pub(super) fn tell_store(
+    pub(super) fn send_to_store(
         &mut self,
         user: &mut ConnectedUser,
         to: To<'_>,
@@ -110,7 +110,7 @@ impl Device {
         pending: Pending,
         context: &mut Context<'_>,
     ) -> Result<Stores, Fault> {
-        let asked = self.tell_store(user, to, request, context)?;
+        let asked = self.send_to_store(user, to, request, context)?;
         debug_assert!(asked != 0, "a store answers");
         let pending = Pending { asked, ..pending };
         if pending.is_awaited() && self.awaited == 0 {
@@ -123,7 +123,7 @@ impl Device {
 
     /// Responds to the client once all earlier packets have been answered.
     #[inline]
-    pub(super) fn answer_in_turn(
+    pub(super) fn respond_in_order(
         &mut self,
         user: &mut ConnectedUser,
         pending: Pending,
@@ -141,7 +141,7 @@ impl Device {
 
     /// Sends the responses that wait neither for a store nor for an earlier response.
     #[inline]
-    pub(super) fn answer_those_in_turn(
+    pub(super) fn send_ready_responses(
         &mut self,
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
@@ -200,7 +200,7 @@ impl Device {
                 };
                 self.rare().codes.push(reason.0);
                 if reason.is_failure() {
-                    self.take_filter_back(user, number, context)?;
+                    self.remove_rejected_filter(user, number, context)?;
                 }
             }
             Answer::Filters(first) => {
@@ -221,7 +221,7 @@ impl Device {
     }
 
     /// Handles a store's responses to its next `count` requests.
-    pub(super) fn hear_answers(
+    pub(super) fn handle_store_responses(
         &mut self,
         user: &mut ConnectedUser,
         store: Stores,
@@ -250,7 +250,7 @@ impl Device {
                 Answer::Ack(Ack::Puback | Ack::Pubrec) if self.version == Version::V5 => {}
                 Answer::Ack(Ack::Puback | Ack::Pubrec) | Answer::Joined => {
                     self.pending.truncate(place - 1);
-                    self.answer_those_in_turn(user, context)?;
+                    self.send_ready_responses(user, context)?;
                     return Err(FULL);
                 }
                 Answer::CaughtUp
@@ -263,8 +263,8 @@ impl Device {
         }
         context.router.charge(place / 8);
         self.waits_since = context.now;
-        self.answer_those_in_turn(user, context)?;
-        self.go_on_if_held(user, context);
+        self.send_ready_responses(user, context)?;
+        self.resume_if_held(user, context);
         Ok(())
     }
 }

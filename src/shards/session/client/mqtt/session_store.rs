@@ -17,7 +17,9 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_mqtt::StoreFailure;
 use trunkline_mqtt::layout::Stores;
-use trunkline_mqtt::records::{self, Added, Claim, News, Record, Request, SessionSettings, Will};
+use trunkline_mqtt::records::{
+    self, Added, Claim, ConnectionEvent, Record, Request, SessionSettings, Will,
+};
 use trunkline_protocols::protocol::mqtt::delivery::Delivery;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::window::Taken;
@@ -77,7 +79,7 @@ fn log_takeover(user: &ConnectedUser, context: &mut Context<'_>) -> Fault {
     let line = user.endpoint.line(text);
     context
         .log
-        .add_seldom_of_client(context.now, Level::Warn, line);
+        .add_rate_limited_for_client(context.now, Level::Warn, line);
     Fault(
         Reason::TAKEN_OVER,
         "another connection has the same client ID",
@@ -123,13 +125,13 @@ impl Device {
     }
 
     /// Handles the notice that a cut-off server accepted another connection with this client ID.
-    pub(crate) fn hear_of_rival(
+    pub(crate) fn handle_rival_notice(
         &mut self,
         user: &mut ConnectedUser,
         rival: Rank,
         context: &mut Context<'_>,
     ) -> Handled {
-        self.meet_rival(user, rival, context)
+        self.handle_rival_announcement(user, rival, context)
             .map_err(|fault| self.fail(user, fault, context))
     }
 
@@ -178,8 +180,8 @@ impl Device {
         // behind it.
         self.pending.iter_mut().for_each(|it| it.asked &= !lost);
         self.claim_session(user, lost & layout.all(), context);
-        self.answer_those_in_turn(user, context)?;
-        self.go_on_if_held(user, context);
+        self.send_ready_responses(user, context)?;
+        self.resume_if_held(user, context);
         Ok(())
     }
 
@@ -351,7 +353,7 @@ impl Device {
                         self.renew(user, context)?;
                         self.resume_stores(user, context);
                     }
-                    self.go_on_if_held(user, context);
+                    self.resume_if_held(user, context);
                 }
             }
         } else if self.stage == Stage::Claiming || self.awaited > 0 {
@@ -392,7 +394,7 @@ impl Device {
         }
         let token = self.token;
         let in_flight_max = Added(0);
-        self.tell_store(
+        self.send_to_store(
             user,
             To::ALL,
             &Request::Drained {
@@ -423,7 +425,7 @@ impl Device {
         }
         let token = self.token;
         let in_flight_max = Added(max);
-        let told = self.tell_store(
+        let told = self.send_to_store(
             user,
             To::ALL,
             &Request::Drained {
@@ -436,7 +438,7 @@ impl Device {
             .map_err(|fault| self.fail(user, fault, context))
     }
 
-    pub(super) fn go_on_if_held(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+    pub(super) fn resume_if_held(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         if self.is_held && !self.must_wait(user, context) {
             self.is_held = false;
             context
@@ -448,11 +450,11 @@ impl Device {
 
     /// Handles an event from the session store with this index.
     #[inline]
-    pub(crate) fn hear_store(
+    pub(crate) fn handle_store_event(
         &mut self,
         user: &mut ConnectedUser,
         index: u8,
-        news: News<'_>,
+        news: ConnectionEvent<'_>,
         context: &mut Context<'_>,
     ) -> Handled {
         let slot = user.endpoint.id.slot;
@@ -462,7 +464,7 @@ impl Device {
                 .map_err(|fault| self.fail(user, fault, context))?;
         }
         let heard = match news {
-            News::Granted {
+            ConnectionEvent::Granted {
                 store_id,
                 has_session,
                 scans,
@@ -483,25 +485,30 @@ impl Device {
                     return Err(self.fail(user, Fault(Reason::UNAVAILABLE, SESSION_LOST), context));
                 }
                 match grant.0.filter(|_| self.spread.is_some()) {
-                    Some(grant) => self.hear_grant(
+                    Some(grant) => self.handle_spread_grant(
                         user,
                         (index, grant),
                         (has_session, scans),
                         subscriptions,
                         context,
                     ),
-                    None => {
-                        self.hear_only_grant(user, (has_session, scans), subscriptions, context)
-                    }
+                    None => self.handle_single_store_grant(
+                        user,
+                        (has_session, scans),
+                        subscriptions,
+                        context,
+                    ),
                 }
             }
-            News::Missing { .. } => self.hear_missing(user, index, context),
-            News::CaughtUp { .. } => {
-                self.hear_caught_up(user, index, context);
+            ConnectionEvent::Missing { .. } => self.handle_session_missing(user, index, context),
+            ConnectionEvent::CaughtUp { .. } => {
+                self.handle_store_caught_up(user, index, context);
                 Ok(())
             }
-            News::Join { group, pattern, .. } => self.join_queue(user, group, pattern, context),
-            News::Dismissed { reason, .. } if Reason(reason) == Reason::TAKEN_OVER => {
+            ConnectionEvent::Join { group, pattern, .. } => {
+                self.join_queue(user, group, pattern, context)
+            }
+            ConnectionEvent::Dismissed { reason, .. } if Reason(reason) == Reason::TAKEN_OVER => {
                 // With several stores, each one reports the takeover.
                 if self.is_taken_over && self.spread.is_some() {
                     Ok(())
@@ -509,21 +516,21 @@ impl Device {
                     self.give_way(user, context)
                 }
             }
-            News::Dismissed { reason, .. } if Reason(reason) == FULL.0 => Err(FULL),
-            News::Dismissed { reason, .. } => Err(Fault(Reason(reason), SESSION_LOST)),
-            News::Answer { reason, count, .. } => {
-                self.hear_answers(user, 1 << index, Reason(reason), count, context)
+            ConnectionEvent::Dismissed { reason, .. } if Reason(reason) == FULL.0 => Err(FULL),
+            ConnectionEvent::Dismissed { reason, .. } => Err(Fault(Reason(reason), SESSION_LOST)),
+            ConnectionEvent::Answer { reason, count, .. } => {
+                self.handle_store_responses(user, 1 << index, Reason(reason), count, context)
             }
-            News::Deliver { delivery, .. } => self.deliver(user, &delivery, context),
-            News::Release { id, .. } => {
+            ConnectionEvent::Deliver { delivery, .. } => self.deliver(user, &delivery, context),
+            ConnectionEvent::Release { id, .. } => {
                 context
                     .router
                     .outboxes
                     .with_window(slot, |window, _, into| window.release(id, into));
                 Ok(())
             }
-            News::Mark { .. } => self.await_drain(user, context),
-            News::Scanned { .. } => {
+            ConnectionEvent::Mark { .. } => self.await_drain(user, context),
+            ConnectionEvent::Scanned { .. } => {
                 self.end_scan(user, context);
                 Ok(())
             }
@@ -532,7 +539,7 @@ impl Device {
     }
 
     /// Handles the grant from an account's only session store.
-    fn hear_only_grant(
+    fn handle_single_store_grant(
         &mut self,
         user: &mut ConnectedUser,
         (has_session, scans): (bool, u32),
@@ -547,9 +554,9 @@ impl Device {
         self.expect_scans(user, scans, context);
         if is_new {
             self.restore_filters(user, subscriptions, context);
-            self.go_on_if_held(user, context);
+            self.resume_if_held(user, context);
         }
-        self.name_shared_filters(user, 1, context)
+        self.report_shared_filters(user, 1, context)
     }
 
     /// Closes the connection in favour of another with the same client ID, now or after
@@ -600,7 +607,7 @@ impl Device {
         let router = &mut *context.router;
         let taken = if is_allowed {
             router.outboxes.with_window(slot, |window, scratch, into| {
-                window.take_kept(delivery, kept.is_reminder, scratch, into)
+                window.push_stored(delivery, kept.is_reminder, scratch, into)
             })
         } else {
             Some(Taken::Unfit)
@@ -622,7 +629,7 @@ impl Device {
                         Request::Done { token, id: kept.id }
                     };
                     return self
-                        .tell_store(user, To::SenderOf(kept.id), &request, context)
+                        .send_to_store(user, To::SenderOf(kept.id), &request, context)
                         .map(drop);
                 }
             }
@@ -630,7 +637,7 @@ impl Device {
                 let token = self.token;
                 let request = Request::Received { token, id: kept.id };
                 return self
-                    .tell_store(user, To::SenderOf(kept.id), &request, context)
+                    .send_to_store(user, To::SenderOf(kept.id), &request, context)
                     .map(drop);
             }
             Some(Taken::Skipped) if kept.is_reminder => {

@@ -125,7 +125,7 @@ impl Device {
 
 impl Device {
     /// Handles a grant from one of several stores. Only the first store lists the `subscriptions`.
-    pub(super) fn hear_grant(
+    pub(super) fn handle_spread_grant(
         &mut self,
         user: &mut ConnectedUser,
         (index, grant): (u8, Grant<'_>),
@@ -155,7 +155,7 @@ impl Device {
             }
             self.expect_scans(user, scans, context);
             self.resume_stores(user, context);
-            return self.name_shared_filters(user, store, context);
+            return self.report_shared_filters(user, store, context);
         }
         let stamp = grant.stamp;
         match &mut spread.joining {
@@ -179,7 +179,7 @@ impl Device {
         self.finish_joining(user, context)
     }
 
-    pub(super) fn hear_missing(
+    pub(super) fn handle_session_missing(
         &mut self,
         user: &mut ConnectedUser,
         index: u8,
@@ -203,7 +203,7 @@ impl Device {
         if spread.answered != all {
             return Ok(());
         } else if spread.missing != 0 {
-            self.claim_anew(user, context);
+            self.restart_session_claim(user, context);
             return Ok(());
         }
         let joining = spread.joining.take();
@@ -218,13 +218,13 @@ impl Device {
             self.restore_filters(user, joining.join().subscriptions, context);
         }
         self.resume_stores(user, context);
-        self.go_on_if_held(user, context);
-        self.name_shared_filters(user, all, context)
+        self.resume_if_held(user, context);
+        self.report_shared_filters(user, all, context)
     }
 
     /// Ends a session that some store lacks, and starts a new one.
     #[cold]
-    fn claim_anew(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+    fn restart_session_claim(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let text = "Its session begins anew, because one of the session stores does not have it";
         user.endpoint.log_seldom(text, context);
         let token = std::mem::replace(&mut self.token, agent::draw(context.router));
@@ -241,7 +241,7 @@ impl Device {
         self.claim_session(user, 1, context);
     }
 
-    pub(super) fn hear_caught_up(
+    pub(super) fn handle_store_caught_up(
         &mut self,
         user: &mut ConnectedUser,
         index: u8,

@@ -144,7 +144,7 @@ impl Device {
 
     /// Reports the shared subscriptions without a queue to these session stores. Repeated on each
     /// new channel.
-    pub(super) fn name_shared_filters(
+    pub(super) fn report_shared_filters(
         &mut self,
         user: &mut ConnectedUser,
         stores: Stores,
@@ -172,7 +172,7 @@ impl Device {
 
     /// Removes the filter with this number after a session store rejected it. Other stores may have
     /// accepted it.
-    pub(super) fn take_filter_back(
+    pub(super) fn remove_rejected_filter(
         &mut self,
         user: &mut ConnectedUser,
         number: u32,
@@ -242,7 +242,7 @@ impl Device {
         for (filter, options) in filters {
             self.subscribe_one(user, filter, options, identifier, context)?;
         }
-        self.answer_in_turn(
+        self.respond_in_order(
             user,
             Pending::now(Answer::Filters(write::SUBACK), id, Reason::SUCCESS),
             context,
@@ -266,7 +266,7 @@ impl Device {
             user.endpoint.log_seldom(&shown, context);
             let failure = failures::refused_subscription("invalid_subject", "invalid topic filter");
             user.endpoint.count(failure.of_message(text, b""), context);
-            return self.answer_in_turn(
+            return self.respond_in_order(
                 user,
                 Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),
                 context,
@@ -303,7 +303,7 @@ impl Device {
         let (number, is_new) = match self.add_filter(user, subscription, context) {
             Ok(added) => added,
             Err(reason) => {
-                return self.answer_in_turn(user, Pending::now(Answer::Code, 0, reason), context);
+                return self.respond_in_order(user, Pending::now(Answer::Code, 0, reason), context);
             }
         };
         let wants_retained = group.is_empty() && wanted.wants_retained(is_new);
@@ -312,7 +312,7 @@ impl Device {
                 self.filters.set_misses_retained(group, &pattern);
             }
             let granted = Pending::now(Answer::Code, 0, Reason(options.qos()));
-            return self.answer_in_turn(user, granted, context);
+            return self.respond_in_order(user, granted, context);
         }
         // A repeated `SUBSCRIBE` must not resume the filter before the first one has been answered.
         let is_dormant = (is_new && !group.is_empty())
@@ -329,7 +329,7 @@ impl Device {
             Reason(options.qos()),
         );
         if !wants_retained && !self.is_kept && !options.asks_for_queue() && group.is_empty() {
-            return self.answer_in_turn(user, pending, context);
+            return self.respond_in_order(user, pending, context);
         }
         self.ask_to_subscribe(
             user,
@@ -371,7 +371,7 @@ impl Device {
                 && context
                     .router
                     .interest
-                    .is_heard_in_group(scope, pattern, group)
+                    .has_group_interest(scope, pattern, group)
         };
         let name = settings.accounts.name(account);
         self.can_queue && settings.options.shares_mqtt_session_store(name) && !has_members()
@@ -388,7 +388,7 @@ impl Device {
         for (text, _) in filters {
             context.router.charge(price::LOOK_UP + text.len());
             let Some(topic::Filter { group, pattern }) = topic::to_filter(text) else {
-                self.answer_in_turn(
+                self.respond_in_order(
                     user,
                     Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),
                     context,
@@ -417,9 +417,9 @@ impl Device {
                 let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
                 self.ask(user, To::ALL, &request, unanswered, context)?;
             }
-            self.answer_in_turn(user, pending, context)?;
+            self.respond_in_order(user, pending, context)?;
         }
-        self.answer_in_turn(
+        self.respond_in_order(
             user,
             Pending::now(Answer::Filters(write::UNSUBACK), id, Reason::SUCCESS),
             context,

@@ -14,7 +14,7 @@ use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_mqtt::channel::{Channel, Kind, generation_of};
 use trunkline_mqtt::layout::{Stores, before, each};
 use trunkline_mqtt::lease::{Lease, Takers};
-use trunkline_mqtt::records::{Added, Briefing, Layout, Record, Request, packed};
+use trunkline_mqtt::records::{Added, AgentUpdate, Layout, Record, Request, packed};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_routing::interest::{Memo, Scope};
 use trunkline_routing::lanes::Pause;
@@ -198,7 +198,7 @@ impl Uplink {
 
     /// The subjects and heartbeats of the other open stores, if heartbeats may become due while the
     /// queued bytes are sent to the store with this index.
-    pub(super) fn beats_beside(&self, index: u8) -> Vec<(String, Vec<u8>)> {
+    pub(super) fn heartbeats_for_other_stores(&self, index: u8) -> Vec<(String, Vec<u8>)> {
         let own = &self.stores[usize::from(index)];
         if own.sent_since_beats + own.waiting_bytes() < BEATS_EVERY_BYTES {
             return Vec::new();
@@ -210,7 +210,7 @@ impl Uplink {
 
     /// Counts a large frame as a sign of life from all stores. On a slow link, their responses
     /// queue behind such frames.
-    pub(super) fn excuse_silence(&mut self, now: Now) {
+    pub(super) fn credit_large_frame(&mut self, now: Now) {
         let most = EXCUSES_A_STORE * self.stores.len();
         for store in self.stores.iter_mut().filter(|it| it.excused < most) {
             (store.heard_at, store.excused) = (now, store.excused + 1);
@@ -338,8 +338,8 @@ impl Uplink {
         }
     }
 
-    pub(crate) fn handle_briefing(&mut self, index: u8, briefing: Briefing<'_>) {
-        if matches!(briefing, Briefing::Barrier {}) {
+    pub(crate) fn handle_briefing(&mut self, index: u8, briefing: AgentUpdate<'_>) {
+        if matches!(briefing, AgentUpdate::Barrier {}) {
             self.store(index).channel.push(&Request::PassBarrier {});
         } else if index == 0 {
             self.outage.has_old_store = false;

@@ -10,7 +10,7 @@ use crate::storage::app::App;
 use crate::storage::rules::{Checked, Rule};
 use std::collections::BTreeMap;
 use trunkline::archive::Error;
-use trunkline::archive::survey::{Standing, Survey, whole_until};
+use trunkline::archive::survey::{ArchiveStatus, Survey, whole_until};
 
 const ROUNDS: usize = 4;
 
@@ -117,10 +117,12 @@ fn restore(objects: &Objects) -> Result<Outcome, Error> {
     let findings = survey.all_streams(&mut reader, true)?;
     for one in &findings {
         match one.standing {
-            Standing::Deleted(time) => drop(outcome.deleted.insert(one.number, time)),
+            ArchiveStatus::Deleted(time) => drop(outcome.deleted.insert(one.number, time)),
             // A server that is killed just after a deletion may never tell of it.
-            Standing::Gone(_) => {}
-            Standing::Behind(_) | Standing::Unknown(_) => outcome.late.push(format!("{one:?}")),
+            ArchiveStatus::Gone(_) => {}
+            ArchiveStatus::Behind(_) | ArchiveStatus::Unknown(_) => {
+                outcome.late.push(format!("{one:?}"))
+            }
             other if other.is_gap() => outcome.gaps.push(format!("{one:?}")),
             _ => {}
         }

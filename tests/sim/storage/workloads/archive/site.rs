@@ -13,11 +13,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline::archive::archiver::{Archiver, Deletions, Setup};
-use trunkline::archive::{Census, Error, Settings};
+use trunkline::archive::{Error, Settings, StreamListing};
 use trunkline::base::clock::Now;
 use trunkline::base::ids::AccountId;
 use trunkline::jetstream::ids::StreamId;
-use trunkline::log::tap::{Chunk, TapRefusal, TapRequest, TappedStream};
+use trunkline::log::tap::{Chunk, TapError, TapRequest, TappedStream};
 use trunkline::shard::TapCursor;
 
 #[derive(Default)]
@@ -91,7 +91,7 @@ impl Site {
         let is_level = self.is_running()
             && self.listed.1 > since.after(SETTINGS.interval)
             && (self.archiver.as_ref())
-                .is_some_and(|it| it.behind_since().is_none() && !it.has_jobs_out());
+                .is_some_and(|it| it.behind_since().is_none() && !it.has_jobs_in_flight());
         (!is_level).then(|| {
             format!(
                 "the archive of n{} is behind: {:?}",
@@ -128,7 +128,7 @@ impl Site {
                 writer: self.app.rng().next_u64(),
                 settings: SETTINGS,
             });
-            archiver.follow_deletions(&self.deletions, now);
+            archiver.restore_deletions(&self.deletions, now);
             self.archiver = Some(archiver);
         }
         if self.archiver.is_none() {
@@ -140,7 +140,7 @@ impl Site {
         archiver.follow_list(census, now);
     }
 
-    fn census(&mut self) -> Census {
+    fn census(&mut self) -> StreamListing {
         let time = self.time_of_day();
         let mut all = Vec::new();
         for shard in &mut self.server().host.shards {
@@ -163,7 +163,7 @@ impl Site {
         let catalog = self.server().host.shards[0]
             .coordinator()
             .and_then(|it| it.catalog_for_archive(None));
-        Census {
+        StreamListing {
             time,
             streams: all,
             catalog,
@@ -180,7 +180,7 @@ impl Site {
         }
     }
 
-    pub(super) fn ask(&mut self, stream: u64, request: TapRequest) -> Result<Chunk, TapRefusal> {
+    pub(super) fn ask(&mut self, stream: u64, request: TapRequest) -> Result<Chunk, TapError> {
         if let TapRequest::Stored {
             archived: Some(archived),
             ..
@@ -194,8 +194,8 @@ impl Site {
         let shards = server.host.shards.iter_mut();
         let mut answers =
             shards.map(|it| it.answer_tap(AccountId::GLOBAL, StreamId(stream), request));
-        let answer = answers.find(|it| !matches!(it, Err(TapRefusal::Elsewhere)));
-        answer.unwrap_or(Err(TapRefusal::Elsewhere))
+        let answer = answers.find(|it| !matches!(it, Err(TapError::Elsewhere)));
+        answer.unwrap_or(Err(TapError::Elsewhere))
     }
 
     pub(super) fn time_of_day(&self) -> u64 {

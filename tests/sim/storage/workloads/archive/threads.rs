@@ -10,7 +10,7 @@ use std::time::Duration;
 use trunkline::archive::archiver::Job;
 use trunkline::archive::{Bucket, Error, Host, Listed};
 use trunkline::base::clock::Now;
-use trunkline::log::tap::{Chunk, TapRefusal, TapRequest};
+use trunkline::log::tap::{Chunk, TapError, TapRequest};
 
 /// The server and the bucket, as the thread of a job reaches them.
 #[derive(Debug)]
@@ -100,9 +100,9 @@ impl Bucket for Remote {
 }
 
 impl Host for Remote {
-    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapRefusal> {
+    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapError> {
         let answer = call(Some(Duration::ZERO), move |site| site.ask(stream, request));
-        answer.unwrap_or(Err(TapRefusal::Elsewhere))
+        answer.unwrap_or(Err(TapError::Elsewhere))
     }
 
     fn pause(&self) {
