@@ -24,20 +24,20 @@
 //! | `verification` | finds lost, duplicated and reordered messages | [`verification::Track`] |
 //! | `latency` | latency histograms and their files | [`latency::Histograms`] |
 //! | `micro` | instruction counts of the broker's sans-IO parts | [`micro::run`] |
-//! | `draft` | atomically written result files | `draft::Draft` |
+//! | `atomic_file` | atomically written result files | `atomic_file::Draft` |
 //! | `record` | results as JSON files | [`Record`], [`Comparison`] |
 //! | `report` | results as Markdown and HTML | [`report::run`] |
 //!
 //! A run fails on performance only if the user sets a threshold. This package shares no code with
 //! the broker, so a bug in the broker cannot mask a bug in the measurement.
 
+mod atomic_file;
 pub mod cli;
 mod columns;
 pub mod compare;
 pub mod cost;
 pub mod crash;
 pub mod disk;
-mod draft;
 pub mod latency;
 pub mod load;
 mod machine;

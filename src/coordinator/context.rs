@@ -4,11 +4,11 @@
 //! Invariant: a response only reaches a client through the server to which the client sent its
 //! request.
 
-use super::beat::HeartbeatTimer;
 use super::disk_watch::DiskWatch;
+use super::free_space::{FreeSpaceReport, FreeSpaceReports, REPORT_WITHIN};
+use super::heartbeat::HeartbeatTimer;
 use super::operator_request;
 use super::outbox::Outbox;
-use super::rooms::{FreeSpaceReport, FreeSpaceReports, REPORT_WITHIN};
 use super::setup::{Network, Setup};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! A consumer lives in its stream's log. The catalog keeps a copy of the definition, so that the
 //! consumer can be recreated when no replica has that log any more: after a restart of a memory
 //! stream, or on a wiped server. The stream's leader keeps the copy up to date
-//! (`host/replica/defining.rs`).
+//! (`host/replica/definitions.rs`).
 //!
 //! Each definition is a separate state, named `c`, the stream's number in hexadecimal, a dot, and
 //! the consumer's name. Earlier versions preserve these states without reading them.

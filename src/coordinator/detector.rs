@@ -17,8 +17,8 @@
 //! - A server that is up also has `is_heard` set.
 //! - This server has no entry, and there are at most [`SERVERS_MAX`] entries.
 
-use super::beat::Heartbeat;
 use super::context::Context;
+use super::heartbeat::Heartbeat;
 use super::setup::{Network, Setup};
 use std::collections::BTreeMap;
 use std::time::Duration;

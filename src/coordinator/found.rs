@@ -5,9 +5,9 @@
 //!
 //! Invariant: no stream is added after startup.
 
-use super::beat::Declined;
 use super::catalog::Catalog;
 use super::context::Context;
+use super::heartbeat::Declined;
 use super::left_out::{self, LeftOut, REPORTED_MAX, Reason};
 use super::outbox::Outbox;
 use super::removals::Removals;

@@ -9,8 +9,8 @@
 //! | `setup` | the configuration, and the queries to the shard |
 //! | `outbox` | the outputs for the shard to execute |
 //! | `operator_request` | parses the requests of the system account |
-//! | `rooms` | reports this server's free space, and estimates that of the others |
-//! | `beat` | the heartbeat, and when it is sent |
+//! | `free_space` | reports this server's free space, and estimates that of the others |
+//! | `heartbeat` | the heartbeat, and when it is sent |
 //! | `disk_watch` | detects that this server's disk is stalled |
 //! | `context` | state shared by all parts; sends messages and responses |
 //! | `detector` | the other servers' heartbeats, and which servers are up |
@@ -47,7 +47,6 @@
 
 mod assignments;
 mod balancer;
-mod beat;
 mod catalog;
 mod catalog_replica;
 mod clocks;
@@ -57,6 +56,8 @@ mod definitions;
 mod detector;
 mod disk_watch;
 mod found;
+mod free_space;
+mod heartbeat;
 mod hosts;
 mod known_peers;
 mod leader;
@@ -68,7 +69,6 @@ mod outbox;
 mod removals;
 mod request_counts;
 mod requests;
-mod rooms;
 mod setup;
 mod status;
 mod stream_moves;

@@ -2,8 +2,8 @@
 //! servers, and the report for the monitor. *Control path.*
 
 use super::Coordinator;
-use super::beat::Heartbeat;
 use super::definitions;
+use super::heartbeat::Heartbeat;
 use super::leader::Leader;
 use std::time::Duration;
 use trunkline_base::clock::Now;

@@ -3,7 +3,7 @@
 //!
 //! Hosts add the sizes of their streams to per-server sums: a leader for every server with a member
 //! of its group, and a follower for its leader's server. The coordinator exchanges these sums with
-//! the other servers (`coordinator/rooms.rs`). The difference between a leader's sum and its
+//! the other servers (`coordinator/free_space.rs`). The difference between a leader's sum and its
 //! follower's is what the follower has yet to store, so a report is correct however late it
 //! arrives.
 //!

@@ -43,7 +43,7 @@ mod site;
 mod sweep;
 mod trial;
 
-use crate::draft::AtomicFile;
+use crate::atomic_file::AtomicFile;
 use crate::{micro, report};
 use clap::{Parser, Subcommand};
 use std::io::{self, Write};

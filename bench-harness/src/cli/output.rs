@@ -1,7 +1,7 @@
 //! Result files. They are opened before the run, so that a wrong path does not waste it.
 
 use super::{Failure, failure, open_result_file, print, publish};
-use crate::draft::AtomicFile;
+use crate::atomic_file::AtomicFile;
 use crate::latency::{Histograms, write_hgrm, write_hlog};
 use crate::record::Record;
 use crate::report::{self, Content, Input, csv};

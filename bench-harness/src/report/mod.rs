@@ -27,7 +27,7 @@ pub(crate) mod sweep;
 pub(crate) mod threads;
 pub(crate) mod timeline;
 
-use crate::draft::AtomicFile;
+use crate::atomic_file::AtomicFile;
 use std::fmt;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};

@@ -6,7 +6,7 @@
 
 mod base64_bytes;
 mod read;
-mod stamp;
+mod timestamp;
 mod values;
 
 use serde::Serialize;
@@ -16,7 +16,7 @@ use trunkline_base::json_errors;
 
 pub use base64_bytes::Base64Bytes;
 pub use read::{UnknownFields, read};
-pub use stamp::write_time;
+pub use timestamp::write_time;
 pub use values::{Nanos, Time, WrittenTime, base64, is_default, read_time};
 
 /// Serializes a response, with Go's HTML escaping.

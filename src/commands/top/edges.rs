@@ -1,7 +1,7 @@
 //! The table of leaf nodes and gateways, and the fields of `/leafz` and `/gatewayz` that it shows.
 //! No I/O.
 
-use super::figure;
+use super::number_format;
 use super::sample::{Connection, Traffic, list, printable, text as printed, texts};
 use super::state::{Options, Rates};
 use super::table::{Column, address, number, text};
@@ -161,17 +161,17 @@ impl EdgeRow {
     }
 
     fn count(&self, options: &Options, of: fn(&Connection) -> u64) -> String {
-        let cell = |link| figure::count(of(link), options.raw_counts);
+        let cell = |link| number_format::count(of(link), options.raw_counts);
         self.link.as_ref().map(cell).unwrap_or_default()
     }
 
     fn bytes(&self, options: &Options, of: fn(&Connection) -> u64) -> String {
-        let cell = |link| figure::bytes(of(link), options.raw_bytes);
+        let cell = |link| number_format::bytes(of(link), options.raw_bytes);
         self.link.as_ref().map(cell).unwrap_or_default()
     }
 
     fn rate(&self, options: &Options, of: fn(Rates) -> f64) -> String {
-        let cell = |rates| figure::rate(of(rates), options.raw_counts);
+        let cell = |rates| number_format::rate(of(rates), options.raw_counts);
         self.rates.map_or_else(|| "-".to_owned(), cell)
     }
 }

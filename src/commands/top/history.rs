@@ -3,7 +3,7 @@
 //! - The last [`POINTS_MAX`] samples are kept.
 //! - Each column shows the peak rate of its time span, so a short spike stays visible after hours.
 
-use super::figure;
+use super::number_format;
 use super::state::{Options, Rates};
 use std::collections::VecDeque;
 use std::iter::once;
@@ -55,9 +55,9 @@ impl History {
         let step = self.step(columns, options.recent_only);
         let msgs = self.columns(columns, step, |point| point.msgs);
         let bytes = self.columns(columns, step, |point| point.bytes);
-        let msgs_max = figure::rate(highest(&msgs), options.raw_counts);
-        let bytes_max = figure::byte_rate(highest(&bytes), options.raw_bytes);
-        let ago = figure::span(step * u32::try_from(columns).unwrap_or(u32::MAX));
+        let msgs_max = number_format::rate(highest(&msgs), options.raw_counts);
+        let bytes_max = number_format::byte_rate(highest(&bytes), options.raw_bytes);
+        let ago = number_format::span(step * u32::try_from(columns).unwrap_or(u32::MAX));
         [
             format!("  Msgs/Sec   {}  max {msgs_max}", sparkline(&msgs)),
             format!("  Bytes/Sec  {}  max {bytes_max}", sparkline(&bytes)),

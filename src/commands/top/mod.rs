@@ -15,17 +15,17 @@
 //! | `troubles` | the alerts and fsync times of the whole cluster |
 //! | `edges` | the list of leaf nodes and gateways |
 //! | `history` | the traffic of the session, as sparklines |
-//! | `summary`, `table`, `figure` | formatting of lines, cells and numbers |
+//! | `summary`, `table`, `number_format` | formatting of lines, cells and numbers |
 //! | `snapshot` | the text that `-o` writes |
 //! | `input`, `draw`, `screen` | key handling, rendering, and the event loop |
 
 mod draw;
 mod edges;
 mod fetch;
-mod figure;
 mod history;
 mod input;
 mod names;
+mod number_format;
 mod replicas;
 mod request;
 mod sample;

@@ -4,8 +4,8 @@
 //! thousands are shown. Servers do not track rates, so sorting by rate happens here.
 
 use super::edges::{EdgeRow, Edges};
-use super::figure::as_float;
 use super::history::History;
+use super::number_format::as_float;
 use super::sample::{Connection, Sample, Server, Traffic};
 use super::streams::{MessageCounts, StreamRow, Streams};
 use std::collections::HashMap;

@@ -1,6 +1,6 @@
 //! The table of streams and consumers, and the fields of `/jsz` that it shows. No I/O.
 
-use super::figure;
+use super::number_format;
 use super::replicas::Group;
 use super::sample::{list, text as printed};
 use super::state::Options;
@@ -221,14 +221,14 @@ impl StreamRow {
         let moved = before.and_then(|before| self.moved.checked_sub(*before));
         self.rate = moved
             .filter(|_| seconds > 0.0)
-            .map(|moved| figure::as_float(moved) / seconds);
+            .map(|moved| number_format::as_float(moved) / seconds);
     }
 }
 
 /// Formats a count, or an empty cell if the column does not apply to this kind of row.
 fn count(of: Option<u64>, options: &Options) -> String {
     of.map_or_else(String::new, |count| {
-        figure::count(count, options.raw_counts)
+        number_format::count(count, options.raw_counts)
     })
 }
 
@@ -238,11 +238,11 @@ const COLUMNS: &[Column<StreamRow>] = &[
     text("ACCOUNT", 16, 8, |row, _| row.key[0].clone()),
     number("MSGS", 3, |row, options| count(row.messages, options)),
     number("BYTES", 7, |row, options| {
-        let bytes = |bytes| figure::bytes(bytes, options.raw_bytes);
+        let bytes = |bytes| number_format::bytes(bytes, options.raw_bytes);
         row.bytes.map_or_else(String::new, bytes)
     }),
     number("MSGS/S", 5, |row, options| {
-        let rate = |rate| figure::rate(rate, options.raw_counts);
+        let rate = |rate| number_format::rate(rate, options.raw_counts);
         row.rate.map_or_else(|| "-".to_owned(), rate)
     }),
     number("LAG", 2, |row, options| count(row.lag, options)),

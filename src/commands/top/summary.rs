@@ -1,6 +1,6 @@
 //! The summary lines above the table, in nats-top's format. No I/O.
 
-use super::figure;
+use super::number_format;
 use super::state::{Options, Rates, State};
 use super::troubles;
 
@@ -26,15 +26,15 @@ pub(super) fn server(state: &State) -> Vec<String> {
     let direction = |name: &str, msgs: u64, bytes: u64, of: fn(Rates) -> (f64, f64)| {
         let (msgs_rate, bytes_rate) = match rates.map(of) {
             Some((msgs, bytes)) => (
-                figure::rate(msgs, raw_counts),
-                figure::byte_rate(bytes, raw_bytes),
+                number_format::rate(msgs, raw_counts),
+                number_format::byte_rate(bytes, raw_bytes),
             ),
             None => ("-".to_owned(), "-".to_owned()),
         };
         format!(
             "  {name:4} Msgs: {}  Bytes: {}  Msgs/Sec: {msgs_rate}  Bytes/Sec: {bytes_rate}",
-            figure::count(msgs, raw_counts),
-            figure::bytes(bytes, raw_bytes),
+            number_format::count(msgs, raw_counts),
+            number_format::bytes(bytes, raw_bytes),
         )
     };
     let traffic = server.traffic;
@@ -44,9 +44,9 @@ pub(super) fn server(state: &State) -> Vec<String> {
         format!(
             "  Load: CPU: {:.1}%  Memory: {}  Slow Consumers: {}  Subscriptions: {}",
             server.cpu,
-            figure::bytes(server.mem, raw_bytes),
-            figure::count(server.slow_consumers, raw_counts),
-            figure::count(server.subscriptions, raw_counts),
+            number_format::bytes(server.mem, raw_bytes),
+            number_format::count(server.slow_consumers, raw_counts),
+            number_format::count(server.subscriptions, raw_counts),
         ),
         direction("In:", traffic.in_msgs, traffic.in_bytes, |rates| {
             (rates.in_msgs, rates.in_bytes)
@@ -90,8 +90,8 @@ fn streams(state: &State) -> String {
         "Streams: {}  Consumers: {}  Messages: {}  Bytes: {}",
         totals.count,
         totals.consumers,
-        figure::count(totals.messages, options.raw_counts),
-        figure::bytes(totals.bytes, options.raw_bytes),
+        number_format::count(totals.messages, options.raw_counts),
+        number_format::bytes(totals.bytes, options.raw_bytes),
     );
     if let Some(catalog) = &totals.catalog {
         line.push_str(&format!("  Meta leader: {}", catalog.leader()));

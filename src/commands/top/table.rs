@@ -4,7 +4,7 @@
 //! instead of truncating numbers, because a truncated number would be wrong.
 
 use super::state::{Options, Rates, Row, State};
-use super::{edges, figure};
+use super::{edges, number_format};
 use unicode_width::UnicodeWidthStr;
 
 /// A column for rows of type `R`: its heading, and the function that formats a cell.
@@ -63,26 +63,26 @@ const IDENTITY: &[Column<Row>] = &[
         row.connection.account().to_owned()
     }),
     number("SUBS", 8, |row, options| {
-        figure::count(row.connection.subscriptions, options.raw_counts)
+        number_format::count(row.connection.subscriptions, options.raw_counts)
     }),
     number("PENDING", 3, |row, options| {
-        figure::bytes(row.connection.pending_bytes, options.raw_bytes)
+        number_format::bytes(row.connection.pending_bytes, options.raw_bytes)
     }),
 ];
 
 /// Total traffic since the connection was opened, and messages per second.
 const TRAFFIC: &[Column<Row>] = &[
     number("MSGS_TO", 6, |row, options| {
-        figure::count(row.connection.traffic.out_msgs, options.raw_counts)
+        number_format::count(row.connection.traffic.out_msgs, options.raw_counts)
     }),
     number("MSGS_FROM", 7, |row, options| {
-        figure::count(row.connection.traffic.in_msgs, options.raw_counts)
+        number_format::count(row.connection.traffic.in_msgs, options.raw_counts)
     }),
     number("BYTES_TO", 11, |row, options| {
-        figure::bytes(row.connection.traffic.out_bytes, options.raw_bytes)
+        number_format::bytes(row.connection.traffic.out_bytes, options.raw_bytes)
     }),
     number("BYTES_FROM", 12, |row, options| {
-        figure::bytes(row.connection.traffic.in_bytes, options.raw_bytes)
+        number_format::bytes(row.connection.traffic.in_bytes, options.raw_bytes)
     }),
     number("TO/S", 4, |row, options| {
         count_rate(row, options, |rates| rates.out_msgs)
@@ -134,13 +134,14 @@ fn unknown() -> String {
 }
 
 fn count_rate(row: &Row, options: &Options, of: fn(Rates) -> f64) -> String {
-    row.rates
-        .map_or_else(unknown, |rates| figure::rate(of(rates), options.raw_counts))
+    row.rates.map_or_else(unknown, |rates| {
+        number_format::rate(of(rates), options.raw_counts)
+    })
 }
 
 fn byte_rate(row: &Row, options: &Options, of: fn(Rates) -> f64) -> String {
     row.rates.map_or_else(unknown, |rates| {
-        figure::byte_rate(of(rates), options.raw_bytes)
+        number_format::byte_rate(of(rates), options.raw_bytes)
     })
 }
 

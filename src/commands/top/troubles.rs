@@ -3,7 +3,7 @@
 //! Most of a stream's alerts are known only to its leader. These lists let `top` show the same
 //! alerts whichever server it polls.
 
-use super::figure;
+use super::number_format;
 use super::sample::{list, text};
 use serde::Deserialize;
 use std::time::Duration;
@@ -96,7 +96,7 @@ pub(super) fn flush_times(disks: &[Disk]) -> String {
         .collect();
     all.sort_cold_by(|(_, one), (_, other)| other.longest_seconds.total_cmp(&one.longest_seconds));
     let millis = |seconds: f64| match Duration::try_from_secs_f64(seconds) {
-        Ok(span) if span.as_secs() > 9 => figure::span(span),
+        Ok(span) if span.as_secs() > 9 => number_format::span(span),
         _ => format!("{:.1}ms", seconds * 1000.0),
     };
     let shown = all.iter().map(|(name, flushes)| {

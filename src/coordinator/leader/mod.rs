@@ -19,7 +19,7 @@
 //! | `restart` | whether a group that has lost its majority can be restarted |
 //! | `redefinitions` | stores consumer definitions in the catalog |
 //! | `rebalancing` | balances the servers, step by step |
-//! | `rebalance_plan`, `evening` | which replicas and leaders to move |
+//! | `rebalance_plan`, `load_leveling` | which replicas and leaders to move |
 //! | `placer` | a stream's servers, for each kind of change |
 //! | `placement` | the rules for choosing servers |
 //! | `scale` | compares the loads of servers with different capacities |
@@ -31,8 +31,8 @@
 mod adoption;
 mod awaited;
 mod decider;
-mod evening;
 mod gathering;
+mod load_leveling;
 mod offers;
 mod outcome;
 mod placement;

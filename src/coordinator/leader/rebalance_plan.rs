@@ -3,7 +3,7 @@
 //! Planning changes nothing. A plan soon becomes stale, so each step is rechecked just before it
 //! runs.
 
-use super::evening::{Item, even_out, fair_levels, spread};
+use super::load_leveling::{Item, even_out, fair_levels, spread};
 use super::placement::Candidate;
 use super::placer::{PlacementCapacity, Placer};
 use super::scale::Scale;

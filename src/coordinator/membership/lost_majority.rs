@@ -5,9 +5,9 @@
 //! with a damaged catalog always count. Servers without a catalog count only with
 //! `on_lost_majority: continue`. The timers here only start the vote.
 
-use crate::beat::Heartbeat;
 use crate::context::Context;
 use crate::detector::FailureDetector;
+use crate::heartbeat::Heartbeat;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::{ABSENT_WAIT, Member, Members, Peer, is_vote_won, majority};

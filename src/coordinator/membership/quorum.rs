@@ -8,9 +8,9 @@
 //! A cluster that has a link but sends no heartbeats has no compatible JetStream, and does not
 //! count. If it enables JetStream later, its servers learn of the catalog over that link and join.
 
-use crate::beat::Heartbeat;
 use crate::context::Context;
 use crate::detector::FailureDetector;
+use crate::heartbeat::Heartbeat;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;

@@ -6,10 +6,10 @@
 //!
 //! Invariant: the new group starts only after the catalog's log has persisted the group's number.
 
-use crate::beat::Heartbeat;
 use crate::catalog_replica::CatalogReplica;
 use crate::context::Context;
 use crate::detector::FailureDetector;
+use crate::heartbeat::Heartbeat;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;

@@ -7,9 +7,9 @@
 //! Invariant: a heartbeat shows a promise only once it is durable.
 
 use super::ballot::{Ballot, Position, Promise, Stage, Voter};
-use crate::beat::Heartbeat;
 use crate::context::Context;
 use crate::detector::FailureDetector;
+use crate::heartbeat::Heartbeat;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;

@@ -12,7 +12,7 @@
 //! | `in_order`, `keys` | delivery with per-key ordering; the keys and their backlogs |
 //! | `displaced` | copies of messages that newer ones displaced before delivery |
 //! | `replay` | replay with the original timing |
-//! | `due` | timers: ack waits, heartbeats, request expiry and inactivity |
+//! | `timeouts` | timers: ack waits, heartbeats, request expiry and inactivity |
 //! | `changes` | appended and removed messages, and configuration updates |
 //! | `output`, `status` | outputs for the stream; status messages with a code and a text |
 //!
@@ -37,7 +37,7 @@
 //! | saved progress | |
 //! |---|---|
 //! | `progress` | sole owner of the ack floor, the pending and given-up messages, and the keys |
-//! | `noting` | writes the progress to the log |
+//! | `persistence` | writes the progress to the log |
 //! | `restart` | restores the progress after a restart |
 //!
 //! | other files | |
@@ -45,7 +45,7 @@
 //! | `accounting` | records removals in the ledger, and decides which are lost work |
 //! | `stall` | diagnoses why a consumer with work to do makes no progress |
 //! | `info` | the consumer's info for API responses |
-//! | `chain` | linked lists over a slab |
+//! | `linked_list` | linked lists over a slab |
 //!
 //! How to use a [`Consumer`]
 //! - The stream reports changes to messages that match [`Consumer::filter`], with
@@ -75,7 +75,6 @@ mod ack_subject;
 mod acks;
 mod activity;
 mod bulk;
-mod chain;
 mod changes;
 mod claims;
 mod clients;
@@ -85,13 +84,13 @@ mod deliver;
 mod delivery;
 mod delivery_batch;
 mod displaced;
-mod due;
 mod in_order;
 mod info;
 mod keys;
-mod noting;
+mod linked_list;
 mod output;
 mod pending;
+mod persistence;
 mod pin;
 mod plain_ack;
 mod progress;
@@ -102,6 +101,7 @@ mod requests;
 mod restart;
 mod stall;
 mod status;
+mod timeouts;
 
 pub use crate::advisory::Event;
 pub use accounting::{LOST_WORK_PREFIX, lost_work_of};

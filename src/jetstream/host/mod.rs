@@ -13,7 +13,8 @@
 //! | `responder` | responses that do not wait for the disk, and advisories |
 //! | `audit` | audit advisories for API requests |
 //! | `backlog` | queues of messages that wait for the front or for a stream to load |
-//! | `outputs`, `speaking` | the outputs that the shard must execute for the account, in order |
+//! | `outputs`, `stream_outlet` | the outputs that the shard must execute, in order |
+//! | `history` | records the events for changes that the host makes to a stream |
 //!
 //! | the main parts of a host | |
 //! |---|---|
@@ -25,7 +26,7 @@
 //!
 //! | the life cycle of a stream | |
 //! |---|---|
-//! | `inheriting` | the streams found after a restart, and the shards that get them |
+//! | `startup` | the streams found after a restart, and the shards that get them |
 //! | `unloaded` | a stream that is known only from its checkpoint |
 //! | `loading` | opens the files of streams, at startup or on demand |
 //! | `failed`, `open_failure` | streams whose files cannot be opened |
@@ -55,7 +56,7 @@
 //! | `cache` | the account's part of the server's cache |
 //! | `full`, `refusals` | logs and counts the rejections at a limit |
 //! | `survey` | the stats of streams and consumers, for lists and the monitor |
-//! | `tapping` | lists and reads streams for the archive |
+//! | `archive_tap` | lists and reads streams for the archive |
 //! | `diagnosis` | pending messages, inboxes and dead letters, for the console |
 //!
 //! In a cluster, the coordinator owns the catalog (`coordinator`). The front only forwards
@@ -83,6 +84,7 @@
 //! Invariant: each call does a bounded amount of work. `take_steps` reports how much.
 
 mod advisories;
+mod archive_tap;
 mod audit;
 mod backlog;
 mod cache;
@@ -98,7 +100,6 @@ mod front;
 mod full;
 mod gets;
 mod history;
-mod inheriting;
 mod interests;
 mod late_flush;
 mod loading;
@@ -116,13 +117,13 @@ mod responder;
 mod scheduler;
 mod services;
 mod slot;
-mod speaking;
+mod startup;
 mod stream_host;
 mod stream_move;
+mod stream_outlet;
 mod subscriptions;
 mod survey;
 mod table;
-mod tapping;
 mod traced;
 mod unloaded;
 mod usage;
@@ -139,10 +140,10 @@ use crate::restored::Restored;
 use crate::stream::StreamSubscription;
 use crate::stream::{GET_WEIGHT, Publication};
 use front::Front;
-use inheriting::Part;
 use interests::Role;
 use messages::Content;
 use services::{Founding, OF_FOUNDER};
+use startup::Part;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use stream_host::StreamHost;
@@ -152,11 +153,11 @@ use trunkline_base::rng::Rng;
 use trunkline_log::{FileOp, FileResult, Ticket};
 
 pub use diagnosis::{InFlight, StoredSubject};
-pub use inheriting::{Inherited, spread, superseded};
 pub use messages::HostMessage;
 pub use outputs::{Messages, Output};
 pub use refusals::Limit;
 pub use replica::frame_subject;
+pub use startup::{Inherited, spread, superseded};
 pub use stream_move::Gate;
 pub use survey::{StreamTotals, Unhealthy};
 

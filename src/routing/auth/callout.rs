@@ -6,7 +6,7 @@
 
 use super::directory::{Claim, Refusal};
 use super::identity::{Identity, PermissionSource, TokenUser};
-use super::login_fault::LoginFailure;
+use super::login_failure::LoginFailure;
 use super::permissions::Permissions;
 use super::reload_verdict::ReloadVerdict;
 use super::tokens::{KnownAccount, admit};

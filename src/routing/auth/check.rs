@@ -4,7 +4,7 @@
 use super::callout::Delegation;
 use super::directory::Refusal;
 use super::inquiry::{Finding, Inquiry};
-use super::login_fault::LoginFailure;
+use super::login_failure::LoginFailure;
 use super::oidc::TokenCheck;
 use super::password::{Claimant, PasswordCheck};
 use std::fmt;

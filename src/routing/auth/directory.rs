@@ -6,7 +6,7 @@ use super::callout::{CALLOUT_CHANGED, CalloutRules, Delegation};
 use super::certificate::CertificateNames;
 use super::distinguished_name::DistinguishedName;
 use super::identity::{Identity, Name};
-use super::login_fault::LoginFailure;
+use super::login_failure::LoginFailure;
 use super::nonce::{Nonce, NonceKey};
 use super::oidc::{OidcRules, Presented, TokenCheck, why_not_found};
 use super::password::{Compared, Password, PasswordCheck};

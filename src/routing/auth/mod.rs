@@ -12,7 +12,7 @@
 //! | credentials | |
 //! |---|---|
 //! | `password` | passwords and tokens, in plain text or hashed with bcrypt |
-//! | `login_fault` | the cause of a failed login, for monitoring |
+//! | `login_failure` | the cause of a failed login, for monitoring |
 //! | `nonce`, `signature` | the challenge in `INFO`, and its signatures by users and proxies |
 //! | `certificate`, `distinguished_name` | mapping a client certificate to a user |
 //! | `tokens` | logins with signed tokens, in operator mode |
@@ -44,7 +44,7 @@ mod explanation;
 pub mod grants;
 mod identity;
 mod inquiry;
-mod login_fault;
+mod login_failure;
 mod nonce;
 mod oidc;
 mod password;
@@ -66,7 +66,7 @@ pub use explanation::{Explanation, Operation, explain};
 pub use grants::{AckPrefix, Scope};
 pub use identity::{Identity, Name, PermissionSource, TokenUser};
 pub use inquiry::{Finding, Inquiry, InspectedConsumer, InspectedStream, Purpose, Topic};
-pub use login_fault::{LoginFailure, account_errors};
+pub use login_failure::{LoginFailure, account_errors};
 pub use nonce::{Nonce, NonceKey};
 pub use oidc::{OIDC_TOKEN_BYTES_MAX, TokenCheck};
 pub use password::{Claimant, PasswordCheck};

@@ -6,7 +6,7 @@
 
 use super::directory::{Claim, Refusal};
 use super::identity::{Identity, Name, PermissionSource, TokenUser};
-use super::login_fault::LoginFailure;
+use super::login_failure::LoginFailure;
 use super::permissions::Permissions;
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::Value;

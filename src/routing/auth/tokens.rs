@@ -6,7 +6,7 @@
 use super::callout::{Delegation, without_requests};
 use super::directory::{Claim, DELEGATED, Refusal, Verdict};
 use super::identity::{Identity, Name, PermissionSource, TokenUser};
-use super::login_fault::{LoginFailure, account_errors};
+use super::login_failure::{LoginFailure, account_errors};
 use super::permissions::Permissions;
 use super::reload_verdict::{Eviction, ReloadVerdict};
 use super::signature::verify_user;

@@ -6,7 +6,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `publish` | messages published on this shard |
-//! | `lane_intake` | messages received from other shards |
+//! | `lane_receive` | messages received from other shards |
 //! | `delivery` | delivery to each kind of recipient |
 //! | `publish_batch` | differing messages with the same recipients: publish windows, acks |
 //! | `queue_batch` | uniform batches for a queue group |
@@ -54,7 +54,7 @@ mod delivery_batch;
 mod delivery_hooks;
 pub(crate) mod imported_pulls;
 mod jetstream_permissions;
-mod lane_intake;
+mod lane_receive;
 mod link_delivery;
 pub mod link_directory;
 pub mod link_mail;

@@ -6,12 +6,12 @@
 //! | file | what it does |
 //! |---|---|
 //! | [`s3`] | sends the requests to the bucket |
-//! | `answers` | parses listings, and classifies errors as transient or permanent |
+//! | `responses` | parses listings, and classifies errors as transient or permanent |
 //! | `signing` | fetches credentials, and signs the requests |
 //! | `host` | queries the shards |
 
-mod answers;
 mod host;
+mod responses;
 pub mod s3;
 mod signing;
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every request is confined to the configured prefix.
 
-use super::answers::{ErrorClass, ErrorResponse, Line, Object, Page};
+use super::responses::{ErrorClass, ErrorResponse, Line, Object, Page};
 use super::signing::{SILENCE_MAX, Signing, agent_for};
 use data_encoding::BASE64;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};

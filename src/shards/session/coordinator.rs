@@ -8,7 +8,7 @@ use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
 use super::jetstream::{NOWHERE, NUMBER, moment};
-use super::places::front_shard_of;
+use super::placement::front_shard_of;
 use super::port::{Arrival, HOLDS, Port, Receiver, handle_hold_notice};
 use super::role::{Context, Ending, FileDone, Handled, Role, WalRequest};
 use super::settings::Settings;

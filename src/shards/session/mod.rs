@@ -35,7 +35,7 @@
 //! | `role` | the calls that a shard makes to a session of any role |
 //! | `settings` | the options, and everything compiled from them |
 //! | `status` | server state that is not configuration, such as lame duck mode |
-//! | `places` | the shards of the coordinator and of each account's front |
+//! | `placement` | the shards of the coordinator and of each account's front |
 //! | `close` | why a connection is closed |
 //!
 //! | for monitoring, the log and events | |
@@ -62,7 +62,7 @@ pub(crate) mod jetstream;
 mod liveness;
 mod member;
 mod permissions;
-pub(crate) mod places;
+pub(crate) mod placement;
 mod port;
 mod profile;
 pub mod record;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `api` | a blocking client for the JetStream API |
 //! | `answer` | parses publish acks |
-//! | `asks` | one connection's publishes that are waiting for a response |
+//! | `pending` | one connection's publishes that are waiting for a response |
 //! | `config` | the configurations of streams and consumers |
 //! | `backlog` | the messages that consumers have not finished |
 //! | `puller` | a pull consumer client |
@@ -19,11 +19,11 @@
 
 mod answer;
 mod api;
-mod asks;
 mod audit;
 mod backlog;
 mod config;
 mod filling;
+mod pending;
 mod puller;
 mod reading;
 mod redis;
@@ -42,10 +42,10 @@ use crate::scenario::{JetStream, Scenario, Work};
 use crate::verification;
 pub(crate) use answer::Answer;
 pub(crate) use api::Api;
-pub(super) use asks::{AckSummary, InFlightPublish, PendingPublishes};
 use audit::Audit;
 use backlog::Backlog;
 use config::{consumer_config, consumer_name};
+pub(super) use pending::{AckSummary, InFlightPublish, PendingPublishes};
 pub(super) use puller::Puller;
 pub(crate) use reading::{Stored, read};
 use redis::Redis;

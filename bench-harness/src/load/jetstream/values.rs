@@ -108,7 +108,7 @@ impl<'a> Values<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::asks::Put;
+    use super::super::pending::Put;
     use super::*;
     use crate::scenario::Work;
 

@@ -15,7 +15,7 @@
 mod late;
 mod ring;
 
-use super::chain::{Linked, Links, SlabList};
+use super::linked_list::{Linked, Links, SlabList};
 use late::Late;
 use ring::{Ring, RingEntry, RingEntryState};
 use std::collections::BTreeSet;

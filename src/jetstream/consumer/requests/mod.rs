@@ -12,9 +12,9 @@
 
 mod round;
 
-use super::chain::{Linked, Links, SlabList};
 use super::config::{ConsumerConfig, PriorityPolicy};
 use super::delivery::ReplySubject;
+use super::linked_list::{Linked, Links, SlabList};
 use super::pin::Pins;
 use super::pull_request::PullRequest;
 use super::status::{Status, Unfilled};

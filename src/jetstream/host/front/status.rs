@@ -4,9 +4,9 @@
 use super::{Front, Purpose, UNLISTED, Unconfirmed};
 use crate::catalog::{Claimed, Entry};
 use crate::host::Purging;
-use crate::host::inheriting::Listed;
 use crate::host::interests::api_patterns;
 use crate::host::messages::{Status, ToHost};
+use crate::host::startup::Listed;
 use crate::ids::StreamId;
 use trunkline_base::ids::ShardId;
 

@@ -1,10 +1,10 @@
 //! The state of a host that all of its replicas share. *Hot path.*
 
 use super::accounting::Accounts;
-use super::asking::{ForLeader, Pending};
-use super::defining::Defined;
+use super::definitions::Defined;
+use super::forwarding::{ForLeader, Pending};
 use super::receipts::{Receipts, Tickets};
-use super::retiring::Retirements;
+use super::retirement::Retirements;
 use super::uncommitted_answers::UncommittedAnswers;
 use crate::cluster::messages::HostEvent;
 use crate::host::context::HostContext;

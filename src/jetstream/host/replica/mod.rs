@@ -7,50 +7,50 @@
 //! |---|---|
 //! | `replicas` | the replicas of one host |
 //! | `context` | their shared state: the peers, the account's usage, and the outgoing queues |
-//! | `assigning` | handles the coordinator's commands: creates, restores and removes replicas |
+//! | `commands` | handles the coordinator's commands: creates, restores and removes replicas |
 //! | `stages` | makes a replica a member of its group, or replaces it |
 //! | `stale` | a replica that awaits replacement, and what is kept of it |
 //! | `repairing` | fetches corrupt messages from the other replicas |
 //! | `frames` | passes the groups' Raft frames into and out of the host |
-//! | `leading` | takes over, serves, transfers leadership and rolls back |
+//! | `leadership` | takes over, serves, transfers leadership and rolls back |
 //! | `handover` | announces a planned leadership transfer, so that clients wait |
 //! | `uncommitted_answers` | responses that wait for a commit that may never happen |
-//! | `retiring` | responds to messages that reach a stream after it has stopped serving |
+//! | `retirement` | responds to messages that reach a stream after it has stopped serving |
 //! | `pulls` | lets the next leader end the pull requests of a failed leader |
-//! | `asking` | forwards requests from the front to the leader, and handles them there |
+//! | `forwarding` | forwards requests from the front to the leader, and handles them there |
 //! | `receipts` | responds to requests that were lost with a failed server |
 //! | `surveys` | responses for lists, which name a leader only once a majority confirms it |
-//! | `defining` | keeps the consumer definitions in the catalog, and restores them |
-//! | `reading` | direct gets on a follower |
+//! | `definitions` | keeps the consumer definitions in the catalog, and restores them |
+//! | `follower_reads` | direct gets on a follower |
 //! | `consistent` | direct gets that wait for the read index |
 //! | `accounting` | the usage of the account's streams, and what remains of its limits |
 //! | `room` | keeps a replica within its server's memory budget and storage limit |
 //! | `replica_move` | moves a replica along with its stream to another shard |
 //! | `scrubbing` | scans for corruption in the background |
-//! | `showing` | describes replicas for the API and the monitor |
+//! | `reports` | describes replicas for the API and the monitor |
 //!
 //! Invariant: a stream subscribes to its subjects, pull requests and acks only while it *serves*:
 //! it is leader, and the catalog marks it as ready.
 
 mod accounting;
-mod asking;
-mod assigning;
+mod commands;
 mod consistent;
 mod context;
-mod defining;
+mod definitions;
+mod follower_reads;
+mod forwarding;
 mod frames;
 mod handover;
-mod leading;
+mod leadership;
 mod pulls;
-mod reading;
 mod receipts;
 mod repairing;
 mod replica_move;
 mod replicas;
-mod retiring;
+mod reports;
+mod retirement;
 mod room;
 mod scrubbing;
-mod showing;
 mod stages;
 mod stale;
 mod surveys;
@@ -117,7 +117,7 @@ pub(super) struct StreamReplica {
     has_caught_up: bool,
     /// Until it has caught up: the entry that it must apply first.
     catches_up_to: Option<u64>,
-    reads: reading::Reads,
+    reads: follower_reads::Reads,
     /// `None` while no consistent get is waiting.
     consistent_gets: Option<Box<consistent::ConsistentGets>>,
     held_frames: Option<Box<replica_move::HeldFrames>>,
@@ -187,7 +187,7 @@ impl StreamReplica {
             note_at: Now::ZERO,
             has_caught_up: false,
             catches_up_to: None,
-            reads: reading::Reads::default(),
+            reads: follower_reads::Reads::default(),
             consistent_gets: None,
             held_frames: None,
             surveys: VecDeque::new(),

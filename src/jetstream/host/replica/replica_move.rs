@@ -12,9 +12,9 @@
 //! - Frames and requests buffered by the old host are handled before those buffered by the new
 //!   host.
 
-use super::asking::Waiting;
-use super::defining::Defined;
-use super::leading::is_quiet;
+use super::definitions::Defined;
+use super::forwarding::Waiting;
+use super::leadership::is_quiet;
 use super::{ClusterContext, Replicas, Stage, StreamReplica};
 use crate::cluster::Assignment;
 use crate::cluster::messages::{BytesByTier, HostEvent};

@@ -13,7 +13,7 @@
 //!   corrupt ones. The other replicas discard their files afterwards.
 //! - A group's Raft log is written only after the stream has persisted the group's first mark.
 
-use super::assigning::new_raft_log;
+use super::commands::new_raft_log;
 use super::stale::{Stale, status_of};
 use super::{NOTE_EVERY, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;

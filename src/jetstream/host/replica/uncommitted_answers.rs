@@ -11,7 +11,7 @@
 //! - Every held response is sent, or replaced by an error, within [`FATE_WAIT`].
 
 use super::StreamReplica;
-use super::retiring::SUCCESSOR_FIRST;
+use super::retirement::SUCCESSOR_FIRST;
 use crate::consumer::ReplySubject;
 use crate::host::responder::Responder;
 use crate::host::view::StreamView;

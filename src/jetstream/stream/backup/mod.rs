@@ -6,8 +6,8 @@
 //! | `sending` | sends a stream's backup in chunks |
 //! | `restore` | fills a new stream from the chunks of a backup |
 //! | `fill` | applies the records of a live migration |
-//! | `older` | restores backups from nats-server 2.10 to 2.14 |
-//! | `patience` | computes how long a transfer waits for its client |
+//! | `legacy` | restores backups from nats-server 2.10 to 2.14 |
+//! | `timeout` | computes how long a transfer waits for its client |
 //!
 //! Invariants
 //! - A backup contains the messages and consumers as of its request, and is sent once that state is
@@ -17,10 +17,10 @@
 //!   stream.
 
 mod fill;
-mod older;
-mod patience;
+mod legacy;
 mod restore;
 mod sending;
+mod timeout;
 
 use super::core::Core;
 use super::{Publication, StreamEffect, StreamSubscription};

@@ -4,8 +4,8 @@
 //! chunk is acknowledged once it has been parsed, provided that the disk keeps up. The final
 //! response waits until everything is durable.
 
-use super::older::LegacyRestore;
-use super::patience::TransferTimeout;
+use super::legacy::LegacyRestore;
+use super::timeout::TransferTimeout;
 use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers};
 use crate::advisory::Transfer;
 use crate::api::{

@@ -1,7 +1,7 @@
 //! Sends a stream's backup in chunks. It reads only as far ahead as the client's acks allow, from a
 //! view of the log, so the backup is a point-in-time copy.
 
-use super::patience::TransferTimeout;
+use super::timeout::TransferTimeout;
 use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers};
 use crate::advisory::Transfer;
 use crate::api::{self, BackupDescription, BackupRequest, StreamState};

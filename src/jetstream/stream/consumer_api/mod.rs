@@ -5,17 +5,17 @@
 //! | `requests` | validates and executes requests |
 //! | `definitions` | adds, updates, removes and restores consumers |
 //! | `feeding` | adapts the consumers of mirrors and sources to the stream |
-//! | `showing` | responses that contain consumer info |
+//! | `responses` | responses that contain consumer info |
 
 mod definitions;
 mod feeding;
 mod requests;
-mod showing;
+mod responses;
 
 use super::Rest;
 use super::core::Core;
 use definitions::Confirmation;
-use showing::{ConsumerInfoJob, ListConsumers, ResetConsumer};
+use responses::{ConsumerInfoJob, ListConsumers, ResetConsumer};
 use std::fmt::Debug;
 
 pub use definitions::Definitions;

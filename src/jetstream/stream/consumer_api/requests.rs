@@ -1,7 +1,7 @@
 //! Validates and executes consumer requests. The checks run in nats-server's order. *Control path.*
 
 use super::definitions::Confirmation;
-use super::showing::{
+use super::responses::{
     Change, ConsumerInfoJob, ListConsumers, ResetConsumer, consumer_info_response,
 };
 use super::{ConsumerJob, Definitions, Watch};

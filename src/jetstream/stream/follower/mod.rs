@@ -5,7 +5,7 @@
 //! the stream allows schedules. No check rejects a message, and no limit removes one.
 
 mod activity;
-mod copied_ids;
+mod snapshot_ids;
 
 use super::admission::Admission;
 use super::core::Core;
@@ -14,12 +14,12 @@ use super::saved::{Created, STREAM};
 use super::timers::Lifetime;
 use crate::config::{StreamConfig, memory_of};
 use crate::json::{self, Nanos, UnknownFields};
-use copied_ids::NO_SEQUENCE;
+use snapshot_ids::NO_SEQUENCE;
 use std::fmt::Debug;
 use trunkline_log::{Change, Forgotten, NewMessage, Sequence};
 
 pub(super) use activity::Activity;
-pub(super) use copied_ids::copy_ids;
+pub(super) use snapshot_ids::copy_ids;
 
 /// Applies changes to the log of a stream.
 #[derive(Debug)]

@@ -9,8 +9,8 @@
 //! |---|---|
 //! | `feeds` | the interface for the stream and its host |
 //! | `feed` | the state for one origin |
-//! | `asking` | the request for a consumer, and its response |
-//! | `taking` | deliveries, heartbeats and flow control |
+//! | `consumer_request` | the request for a consumer, and its response |
+//! | `deliveries` | deliveries, heartbeats and flow control |
 //! | `silence` | distinguishes a slow link from a lost consumer |
 //! | `consistent_origin` | how a mirror learns that it must not serve its origin's gets |
 //! | `history` | detects an origin that has restarted empty |
@@ -23,14 +23,14 @@
 //! - A flow control request is answered once the messages before it are durable. That paces the
 //!   origin, and serves as the ack for a work queue.
 
-mod asking;
 mod consistent_origin;
+mod consumer_request;
+mod deliveries;
 mod feed;
 mod feeds;
 mod history;
 mod positions;
 mod silence;
-mod taking;
 
 use super::core::Core;
 use super::effects::FeedId;
@@ -48,8 +48,8 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Position};
 
-pub(super) use asking::{IDENTITY, SOURCE_PREFIX, identity_of};
 pub(super) use consistent_origin::{Notices, refusal_of_mirror};
+pub(super) use consumer_request::{IDENTITY, SOURCE_PREFIX, identity_of};
 pub use feeds::Feeds;
 pub(super) use history::Mark;
 pub(super) use positions::{LearnedPositions, MARK_KEY, POSITIONS, are_positions};

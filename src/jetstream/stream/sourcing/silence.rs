@@ -14,7 +14,7 @@
 //! - Each silence that a slow link can explain doubles the timeout, until the feed has caught up.
 
 use super::Sourcing;
-use super::asking::{is_token, random_token};
+use super::consumer_request::{is_token, random_token};
 use super::feed::{Feed, Phase};
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;

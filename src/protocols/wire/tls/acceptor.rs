@@ -13,8 +13,8 @@
 //!   its certificate was checked against.
 
 use super::algorithms;
-use super::fault::Failure;
-use super::own::{self, Own};
+use super::certificates::{self, Own};
+use super::failure::Failure;
 use super::peer::PeerCertificate;
 use super::rate::Rate;
 use super::resumption::{Memory, Resumption};
@@ -116,7 +116,7 @@ impl Acceptor {
         } else {
             // The file is unused here, but an invalid one is still an error, as in nats-server.
             if let Some(path) = &tls.ca_file {
-                own::certificates((path, &world.read(path)?))?;
+                certificates::certificates((path, &world.read(path)?))?;
             }
             None
         };
@@ -301,13 +301,13 @@ pub(super) fn own_certificates(
         let key = &files.key;
         let certificate_text = world.read(certificate)?;
         let key_text = world.read(key)?;
-        let files = own::Files {
+        let files = certificates::Files {
             certificate: (certificate, &certificate_text),
             key: (key, &key_text),
         };
-        let own = own::read(files, provider)?;
+        let own = certificates::read(files, provider)?;
         if let Some(now) = clock.current_time() {
-            warnings.extend(own::warning(certificate, &own, now));
+            warnings.extend(certificates::warning(certificate, &own, now));
         }
         all.push(own);
     }
@@ -335,8 +335,8 @@ pub(super) fn authorities(
     let mut roots = Authorities::none();
     let from = if let Some(path) = &tls.ca_file {
         let text = world.read(path)?;
-        for certificate in own::certificates((path, &text))? {
-            if let Some(bits) = own::weak_rsa_bits(&certificate) {
+        for certificate in certificates::certificates((path, &text))? {
+            if let Some(bits) = certificates::weak_rsa_bits(&certificate) {
                 warnings.push(format!(
                     "An authority in {} has an RSA key of {bits} bits: what it has signed is refused",
                     path.display()

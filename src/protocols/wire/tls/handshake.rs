@@ -6,7 +6,7 @@
 //! with a P-256 key (docs/decisions/0007). The driver decides when to schedule it.
 
 use super::acceptor::{RecordingVerifier, failure_of};
-use super::fault::Failure;
+use super::failure::Failure;
 use super::peer::{PeerCertificate, hex};
 use super::record::{HEADER_BYTES, SEALED_BYTES_MAX, whole_len};
 use super::side::{Outcome, Side};

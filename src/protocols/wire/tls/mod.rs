@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`acceptor`] | the server-side configuration, built from a `tls` block |
 //! | [`connector`] | the client-side configuration, for dialling other servers |
-//! | `own` | the server's certificates, and their selection for a client |
+//! | `certificates` | the server's certificates, and their selection for a client |
 //! | `pem_file` | normalizes hand-concatenated PEM files |
 //! | `algorithms` | cipher suites and curves, by nats-server's names |
 //! | `curve_p521` | a curve that rustls lacks |
@@ -18,15 +18,15 @@
 //! | [`revocation`] | certificate revocation lists |
 //! | `resumption` | session resumption |
 //! | `rate` | the limit on handshakes per second |
-//! | `fault` | handshake errors, in nats-server's wording |
+//! | `failure` | handshake errors, in nats-server's wording |
 
 pub mod acceptor;
 mod algorithms;
+mod certificates;
 pub mod connector;
 mod curve_p521;
-mod fault;
+mod failure;
 pub mod handshake;
-mod own;
 pub mod peer;
 mod pem_file;
 mod rate;
@@ -44,7 +44,7 @@ mod tests;
 
 pub use acceptor::Acceptor;
 pub use connector::Connector;
-pub use fault::Failure;
+pub use failure::Failure;
 use peer::PeerCertificate;
 pub use revocation::Revocations;
 

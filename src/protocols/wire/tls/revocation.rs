@@ -12,7 +12,7 @@
 
 use super::acceptor::World;
 use super::peer::{self, PeerCertificate, Serial, name_sha256};
-use super::{own, pem_file};
+use super::{certificates, pem_file};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateRevocationListDer, SignatureVerificationAlgorithm};
@@ -72,7 +72,7 @@ impl Revocations {
         };
         let file = path.display();
         let ca_file = ca_path.display();
-        let certificates = own::certificates((ca_path, &world.read(ca_path)?))?;
+        let certificates = certificates::certificates((ca_path, &world.read(ca_path)?))?;
         let mut authorities = Vec::new();
         for der in &certificates {
             authorities.push(peer::parsed(der)?);

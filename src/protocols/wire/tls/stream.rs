@@ -9,7 +9,7 @@
 //! - The driver may stop after any record, because tiny records and key updates cost far more than
 //!   their size suggests.
 
-use super::fault::alert_text;
+use super::failure::alert_text;
 use super::record::{Content, HEADER_BYTES, Opener, RecordError, Sealer, whole_len};
 use super::side::Keys;
 use rustls::{AlertDescription, ExtractedSecrets, ProtocolVersion};

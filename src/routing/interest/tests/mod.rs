@@ -11,9 +11,9 @@ use trunkline_base::subject::{Pattern, Subject};
 use trunkline_configuration::model;
 use trunkline_configuration::model::{Export, ExportKind, Import, ImportKind};
 
+mod caching;
 mod crowds;
 mod hashed_patterns;
-mod remembering;
 
 const HERE: usize = 0;
 const SHARDS: usize = 3;

@@ -3,9 +3,9 @@
 //! Every client role has one, through which it publishes and subscribes with all checks applied.
 
 mod events;
-mod for_devices;
 mod grants;
 mod message_trace;
+mod mqtt_publish;
 mod publish;
 mod publish_batch;
 mod qualified;
@@ -34,7 +34,7 @@ use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
 use trunkline_routing::auth::{Claim, Identity, Permissions, Refusal};
 use trunkline_routing::interest::{Memo, SubscriptionId};
 
-pub(super) use for_devices::{Withheld, is_reserved_reply};
+pub(super) use mqtt_publish::{Withheld, is_reserved_reply};
 pub(super) use stamps::needs_no_stamp;
 
 #[derive(Debug)]

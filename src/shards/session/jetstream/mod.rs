@@ -20,7 +20,7 @@ use super::failures;
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::intake::Intake;
-use crate::session::places::COORDINATOR_SHARD;
+use crate::session::placement::COORDINATOR_SHARD;
 use crate::session::port::{Arrival, Port, Receiver, SinkRun, is_for_session_stores, is_reserved};
 use crate::session::role::{Context, Ending, FileDone, Handled, Role};
 use crate::session::settings::Settings;

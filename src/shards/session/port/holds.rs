@@ -7,7 +7,7 @@
 //! gap leaves capacity for messages in flight, and for publishers that cannot be held: other
 //! streams, and the server itself.
 //!
-//! Clients of other servers in a cluster are held by those servers (`far_holds`).
+//! Clients of other servers in a cluster are held by those servers (`remote_holds`).
 //!
 //! Invariants
 //! - A hold expires unless it is renewed, so no client is forgotten.
@@ -15,7 +15,7 @@
 //!   released, and get errors once the stream reaches its limit.
 
 use super::Receiver;
-use super::far_holds::Due;
+use super::remote_holds::Due;
 use crate::session::role::Context;
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -12,10 +12,10 @@
 //! - Only the MQTT session store itself publishes to the subjects of session stores and their
 //!   agents.
 
-mod far_holds;
 mod holds;
 mod message_batch;
 mod outlet;
+mod remote_holds;
 
 use super::failures;
 use super::role::Context;
@@ -37,8 +37,8 @@ use trunkline_routing::router::{
 };
 use trunkline_routing::services::is_for_jetstream;
 
-pub(super) use far_holds::{HOLDS, handle_hold_notice};
 pub(super) use message_batch::SinkRun;
+pub(super) use remote_holds::{HOLDS, handle_hold_notice};
 
 /// The connection of a socketless session to its account.
 #[derive(Debug)]

@@ -11,7 +11,7 @@
 //! | `role` | the calls from the shard |
 //! | `opening` | opening a link: its terms, and whether it is allowed |
 //! | `route_move` | migrating a link to another shard |
-//! | `fronts` | the remote server's subscriptions for JetStream API requests |
+//! | `api_subscriptions` | the remote server's subscriptions for JetStream API requests |
 //! | `listing` | the progress of sending this server's subscriptions |
 //! | `remote_interest` | the subscriptions that the remote server has announced |
 //! | `messages`, `traces` | passes parsed messages to the router, untraced and traced |
@@ -20,7 +20,7 @@
 //! | `pings` | detects a server that has gone silent |
 //! | `watch` | liveness signals for JetStream's failure detector |
 //! | `lost_requests` | errors for the requests in flight to a lost server |
-//! | `showing` | the statistics of a leaf node or gateway for monitoring |
+//! | `monitoring` | the statistics of a leaf node or gateway for monitoring |
 //!
 //! | leaf node links | |
 //! |---|---|
@@ -35,19 +35,19 @@
 //! Invariant: a `PONG` is sent after everything that the link had to announce when the `PING`
 //! arrived.
 
+mod api_subscriptions;
 mod delivery_batch;
-mod fronts;
 mod leaf;
 mod listing;
 mod lost_requests;
 mod messages;
+mod monitoring;
 mod opening;
 mod pings;
 mod publish_batch;
 mod remote_interest;
 mod role;
 mod route_move;
-mod showing;
 mod sizes;
 mod system_api;
 mod traces;
@@ -135,7 +135,7 @@ pub struct Route {
     active_at: Now,
     /// The `INFO` bytes received since the last ping.
     info_bytes: usize,
-    fronts: [fronts::Fronts; 2],
+    fronts: [api_subscriptions::Fronts; 2],
     /// Number of dropped messages that have been logged.
     drops_logged: u64,
 }

@@ -4,7 +4,7 @@
 use super::server_of;
 use crate::session::Session;
 use crate::session::jetstream::moment;
-use crate::session::places::COORDINATOR_SHARD;
+use crate::session::placement::COORDINATOR_SHARD;
 use crate::shard::sessions::Sessions;
 use std::sync::Arc;
 use trunkline_coordinator::{Coordinator, Setup};

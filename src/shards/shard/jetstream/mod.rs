@@ -41,7 +41,7 @@ use trunkline_wal::Deferral;
 use trunkline_wal::Note;
 use wal::ShardWal;
 
-pub use crate::session::places::front_shard_of;
+pub use crate::session::placement::front_shard_of;
 pub use stream_moves::HostedStream;
 pub use tapping::{TapCursor, TapPage};
 

@@ -3,8 +3,8 @@
 //! Heartbeats are JSON, and servers of other versions read them, so field names must not change.
 
 use super::clocks::Reading;
+use super::free_space::FreeSpaceReport;
 use super::membership::Ballot;
-use super::rooms::FreeSpaceReport;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use trunkline_base::clock::Now;
