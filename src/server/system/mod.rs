@@ -226,7 +226,7 @@ enum Event {
     Outdated,
     DiskFull(Publication),
     Answered(Answer),
-    ClientEvent(io::Result<ClientEvent>),
+    Received(io::Result<ClientEvent>),
 }
 
 impl SystemService {
@@ -331,17 +331,17 @@ impl SystemService {
                     let complete = |own| self.cluster.complete(own, context, &mut conversation);
                     publish(publication.and_then(complete), &mut conversation);
                 }
-                Event::ClientEvent(Ok(ClientEvent::Message(message))) => {
+                Event::Received(Ok(ClientEvent::Message(message))) => {
                     self.admit(message, &mut conversation)
                 }
                 Event::Outdated
-                | Event::ClientEvent(Ok(
+                | Event::Received(Ok(
                     ClientEvent::Pong | ClientEvent::Written | ClientEvent::Info(_),
                 )) => {}
-                Event::ClientEvent(Ok(ClientEvent::Error(text))) => {
+                Event::Received(Ok(ClientEvent::Error(text))) => {
                     return Err(io::Error::other(text));
                 }
-                Event::ClientEvent(Err(error)) => return Err(error),
+                Event::Received(Err(error)) => return Err(error),
             }
             if !self.is_busy[RequesterClass::Operator as usize] {
                 self.refresh(&mut conversation).await?;
@@ -390,7 +390,7 @@ impl SystemService {
             context.outdated().await;
             Event::Outdated
         };
-        let heard = async { Event::ClientEvent(conversation.hear().await) };
+        let heard = async { Event::Received(conversation.hear().await) };
         let full = async { Event::DiskFull(storage::advisory(&self.handler).await) };
         let recorded = async {
             self.handler.context.history.wait_for_unsent().await;
