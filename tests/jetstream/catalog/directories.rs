@@ -49,6 +49,7 @@ fn names_that_differ_in_case_have_directories_that_differ_in_more() {
     let folded = paths
         .iter()
         .map(|path| path.to_string_lossy().to_lowercase());
+    let folded = folded.filter(|path| !path.contains("%history"));
     assert_eq!(folded.collect::<BTreeSet<_>>().len(), 8 + 5, "{paths:?}");
     for (user, count) in users {
         let mut client = server.client_of(user);

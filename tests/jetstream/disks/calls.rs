@@ -135,6 +135,9 @@ fn supervise<T: Send>(
             let may_go_on =
                 |(_, call): &mut (_, Option<Call>)| !call.as_ref().is_some_and(&must_wait);
             for (id, call) in stopped.extract_if(.., may_go_on) {
+                // The history is written in the background, so it would take errors that a test
+                // means for a stream.
+                let call = call.filter(|it| !it.path.to_string_lossy().contains("%history"));
                 answer(&listener, id, call.and_then(|call| decide(&call)));
             }
         }
