@@ -26,7 +26,7 @@ pub(super) fn is_interest(line: &[u8]) -> bool {
     line.starts_with(b"LS+ ") || line.starts_with(b"LS- ")
 }
 
-/// Whether `received` is an incomplete line that only a leaf node receives.
+/// Whether `received` could be the start of a line that only a leaf node receives.
 pub(super) fn could_begin(received: &[u8]) -> bool {
     let fits =
         |operation: &&[u8]| received.starts_with(operation) || operation.starts_with(received);

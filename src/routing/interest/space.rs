@@ -13,10 +13,11 @@
 //! | [`LinkLayer::Gateways`] | other clusters | the above, and [`Audience::RELAYED`] |
 //! | [`LinkLayer::Spokes`] | leaf nodes that have this server as hub | [`Audience::CLIENTS`] |
 //!
-//! A message's [`Audience`] is the set of layers that are searched for its recipients. For example,
-//! a message that entered an account through a service import may have come from an account that
-//! imports its streams. Importers are therefore not in its audience, and `services` delivers the
-//! message to the right ones.
+//! A message's [`Audience`] is the set of layers that are searched for its recipients, because not
+//! every kind of recipient may receive every message. For example, a message that entered an
+//! account through a service import may have come from an account that imports its streams.
+//! Importers are therefore not in its audience, and `services` delivers the message to the right
+//! ones.
 //!
 //! Whether a link gets a message is decided on the link's shard (`router::relay`). The three link
 //! layers avoid forwarding a message to a shard whose links would all reject it.

@@ -46,7 +46,7 @@ pub struct InternalClient {
 }
 
 impl InternalClient {
-    /// Creates the internal client of `account`, whose outbox must be open.
+    /// Creates the internal client of `account`. The outbox of connection `id` must be open.
     pub(super) fn new(
         id: ConnectionId,
         account: AccountId,
