@@ -231,7 +231,7 @@ impl Adapter {
         };
         if let Some(receipt) = self.publishes.sent.remove(&number) {
             self.publishes.bytes -= receipt.bytes;
-            // No failure is counted here, because JetStream has counted its own rejection.
+            // No failure: JetStream has counted its own rejection.
             self.answer(
                 receipt.to,
                 &PublishAck {
