@@ -10,7 +10,7 @@ use trunkline::wire::stages::{Reader, StreamEnd};
 use trunkline::wire::websocket::Policy;
 use trunkline::wire::websocket::codec::Codec;
 use trunkline::wire::websocket::dial;
-use trunkline::wire::websocket::framing::{Agreement, Framing};
+use trunkline::wire::websocket::framing::{Framing, NegotiatedOptions};
 use trunkline::wire::websocket::head::{Head, Opcode};
 use trunkline::wire::websocket::upgrade;
 
@@ -64,9 +64,9 @@ fuzz_target!(|input: (&[u8], bool, Vec<Part<'_>>, Vec<u8>)| {
     let policy = Arc::new(policy);
     let mut bytes = Vec::new();
     parts.iter().for_each(|part| write(part, &mut bytes));
-    let agreement = Agreement {
+    let agreement = NegotiatedOptions {
         compresses,
-        ..Agreement::default()
+        ..NegotiatedOptions::default()
     };
     let whole = read(Framing::new(Arc::clone(&policy), agreement), &bytes, &[]);
     let cut = read(Framing::new(policy, agreement), &bytes, &cuts);
