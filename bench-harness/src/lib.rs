@@ -11,11 +11,11 @@
 //! | `timeline` | per-second statistics of a run | [`timeline::Interval`] |
 //! | `thresholds` | whether a run meets its rate and its limits | [`thresholds::Thresholds`] |
 //! | `disk` | the disk's fsync latency |
-//! | `cost` | CPU time and memory of the server | [`cost::Watch`] |
+//! | `cost` | CPU time and memory of the server | [`cost::ProcessMonitor`] |
 //! | `crash` | repeatedly kills a server, and verifies its data |
 //! | `trial` | interest storms and failover, on alternating clusters | [`trial::run`] |
 //! | `shares` | the busiest thread's share under each kind of load | [`shares::run`] |
-//! | `server` | servers that can be started | [`server::Started`] |
+//! | `server` | servers that can be started | [`server::RunningServer`] |
 //! | `load` | the load engine | [`load::run`] |
 //! | `wire` | sans-IO protocol clients | [`wire::Wire`] |
 //! | `sink` | fast servers for measuring the load generator itself | [`sink::Sink`] |

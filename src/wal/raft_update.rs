@@ -59,7 +59,8 @@ pub struct Receipt {
 pub struct Update {
     /// The number of the stream's directory. A stream has only one member per server.
     pub stream: u64,
-    /// The owner's sequence number for its updates. It is returned in [`crate::News::Durable`].
+    /// The owner's sequence number for its updates. It is returned in
+    /// [`crate::MemberEvent::Durable`].
     pub number: u64,
     pub change: Change,
 }
@@ -81,7 +82,7 @@ pub enum Change {
         state: State,
         after: u64,
         entries: Vec<Entry>,
-        /// Whether the owner can make use of [`crate::News::Written`].
+        /// Whether the owner can make use of [`crate::MemberEvent::Written`].
         is_early: bool,
     },
     /// The stream's files contain the entries up to the new `base`, which must not be beyond the
