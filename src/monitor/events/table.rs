@@ -232,7 +232,7 @@ impl EventTable {
         }
     }
 
-    /// Removes the events that are older than [`RETENTION`]. The limit advances in whole digest
+    /// Removes the events that are older than `RETENTION`. The limit advances in whole digest
     /// periods, so that servers agree on it most of the time.
     pub fn expire(&mut self, wall: u64) {
         let limit = Duration::from_nanos(wall)
