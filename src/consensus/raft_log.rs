@@ -47,7 +47,7 @@ pub struct RaftLog {
     is_deleted: bool,
 }
 
-/// What the next update must contain.
+/// The required content of the next update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unwritten {
     Nothing,

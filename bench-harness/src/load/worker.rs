@@ -638,7 +638,7 @@ impl<W: Wire> Worker<W> {
     }
 
     fn report(&self, report: Report) {
-        // Sending fails only if the coordinator has exited, and then nobody needs the report.
+        // Sending fails only if the coordinator has exited, so the report has no reader.
         let _ = self.reports.send(report);
     }
 }

@@ -269,7 +269,7 @@ pub struct Origin {
     pub placement: Option<crate::config::Placement>,
 }
 
-/// What the leader is waiting for.
+/// The condition that the leader is waiting for.
 #[derive(Clone, Debug, Serialize)]
 pub struct DesiredStatus {
     pub description: &'static str,

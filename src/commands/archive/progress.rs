@@ -39,7 +39,7 @@ impl Progress {
             self.shown_at = self.clock.now();
             let total = self.total.map(|it| format!(" of {it}")).unwrap_or_default();
             let bytes = (self.bytes > 0).then(|| format!(", {} MB", self.bytes / 1_000_000));
-            // The command continues even if nobody reads standard error.
+            // The command continues even if standard error is closed.
             let _ = writeln!(
                 std::io::stderr(),
                 "Read {}{total} {}{}",

@@ -26,7 +26,7 @@ struct Node {
     promised: Promised,
 }
 
-/// What a member has promised in its frames.
+/// The promises that a member has made in its frames.
 #[derive(Debug, Default)]
 struct Promised {
     term: u64,

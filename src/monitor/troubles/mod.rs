@@ -45,8 +45,8 @@ use tokio::sync::Mutex;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, StreamDirectory};
 
-/// The rules are evaluated once in this many steps even if nobody asks, so that an alert has its
-/// start time when a console opens.
+/// Number of steps between background evaluations of the rules. These give an alert its start time
+/// before a console or a scraper requests it.
 const STEPS_PER_EVALUATION: u64 = 6;
 
 /// The state that is kept between requests.

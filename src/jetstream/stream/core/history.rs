@@ -159,7 +159,7 @@ impl Core {
             }
             _ => false,
         };
-        // Removing keys is the normal use of a bucket, whoever watches it.
+        // Removing keys is the normal use of a bucket, even if it has durable consumers.
         let is_bucket = self.config.name.starts_with("KV_");
         let consumers_before = is_by_consumer.then(|| {
             durables()

@@ -140,7 +140,7 @@ enum Container {
     List(Vec<(Position, Value)>),
 }
 
-/// What the parser expects next.
+/// The kind of input that the parser expects next.
 #[derive(Clone, Copy)]
 enum Next {
     Item,
