@@ -6,9 +6,12 @@
 //!   they would not use the same cores. They still use all free time.
 //! - Only one attack runs at a time. Two would disturb each other.
 //!
-//! The test fails if bystanders wait too long in each of [`TRIES_MAX`] runs (a busy machine delays
-//! them sometimes, a vulnerable broker every time). It also fails if the broker needs or keeps too
-//! much memory, if connections, subscriptions or descriptors are left, or if the broker ends.
+//! The test fails if a bystander is not served, if the broker needs or keeps too much memory, if
+//! connections, subscriptions or descriptors are left, or if the broker exits.
+//!
+//! The performance job sets `HOSTILE_TIMING=1`. An attack then also fails if it delays the
+//! bystanders too much in each of [`TRIES_MAX`] runs: a busy machine delays them sometimes, and a
+//! vulnerable broker every time.
 
 mod bystander;
 mod figures;
@@ -105,13 +108,14 @@ impl Attack {
         };
         // Let the allocator free memory at once, so that the broker's own memory is measured.
         let launch = Launch::trunkline(2).prelude("export MIMALLOC_PURGE_DELAY=0");
+        let checks_timing = env::var_os("HOSTILE_TIMING").is_some();
         let mut tries = String::new();
         for _ in 0..TRIES_MAX {
             let figures = self.measure(launch.clone(), method, &attack);
             let figures = figures.unwrap_or_else(|fault| panic!("{}: {fault}", self.name));
             println!("{}: {figures}", self.name);
             self.check(&figures);
-            if figures.waits.iter().all(Waits::are_bearable) {
+            if !checks_timing || figures.waits.iter().all(Waits::are_bearable) {
                 return;
             }
             writeln!(tries, "{figures}").expect("writing to memory works");
