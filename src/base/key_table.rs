@@ -250,7 +250,7 @@ mod tests {
 
         /// During a migration, all keys can still be found, listed, removed and counted.
         #[test]
-        fn moving_keys_are_found(removed in proptest::collection::vec(0u32..7300, 0..300)) {
+        fn expensive_moving_keys_are_found(removed in proptest::collection::vec(0u32..7300, 0..300)) {
             let mut table = KeyTable::new();
             (0..7300).for_each(|key| table.insert(hash(key), key));
             prop_assert!(table.before.is_some(), "7,168 is what 8,192 buckets hold");

@@ -402,7 +402,7 @@ fn simulate(seed: u64) {
 
 /// Set `STREAMING_SEEDS` to run more seeds.
 #[test]
-fn a_durable_group_gets_each_stored_message_within_its_windows() {
+fn expensive_a_durable_group_gets_each_stored_message_within_its_windows() {
     let seeds = std::env::var("STREAMING_SEEDS").map_or(40, |it| it.parse().expect("a number"));
     for seed in 0..seeds {
         let outcome = std::panic::catch_unwind(|| simulate(seed));

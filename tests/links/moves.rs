@@ -30,7 +30,7 @@ fn a_leaf_node_moves_with_its_tls_and_s2() {
 }
 
 #[test]
-fn routes_move() {
+fn expensive_routes_move() {
     each(&PAIRS, |[first, second]| {
         let first = Node::start(first, "first", &(cluster("c", &[]) + ACCOUNTS)).used_by("app");
         let config = cluster("c", std::slice::from_ref(&first)) + ACCOUNTS;
@@ -41,7 +41,7 @@ fn routes_move() {
 }
 
 #[test]
-fn inbound_and_outbound_gateways_move() {
+fn expensive_inbound_and_outbound_gateways_move() {
     each(&PAIRS, |brands| {
         let nodes = regions(brands, ACCOUNTS).map(|node| node.used_by("app"));
         move_under_traffic(nodes.each_ref(), 2);

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 on_1_2_and_4_shards!(
     a_comparison_does_not_stop_messages,
-    logins_do_not_stop_messages,
-    a_slow_comparison_times_out,
-    a_reload_does_not_accept_a_wrong_password,
-    unknown_users_wait_as_long_as_known_ones,
-    a_flood_of_guesses_does_not_block_other_logins,
+    expensive_logins_do_not_stop_messages,
+    expensive_a_slow_comparison_times_out,
+    expensive_a_reload_does_not_accept_a_wrong_password,
+    expensive_unknown_users_wait_as_long_as_known_ones,
+    expensive_a_flood_of_guesses_does_not_block_other_logins,
     a_storm_of_one_service_is_one_comparison,
-    many_users_are_accepted_one_by_one,
+    expensive_many_users_are_accepted_one_by_one,
 );
 
 /// Hashes of `secret`. A check of an expensive one takes a good part of a second, and several
@@ -65,7 +65,7 @@ fn a_comparison_does_not_stop_messages(shards: u32) {
     assert!(!logins.iter_mut().any(is_answered), "they still wait");
 }
 
-fn logins_do_not_stop_messages(shards: u32) {
+fn expensive_logins_do_not_stop_messages(shards: u32) {
     let server = start(shards, "300", &hash(11));
     let bystanders = Bystanders::start(server.address());
     let passwords = ["secret", "guess", "secret", ""];
@@ -89,7 +89,7 @@ fn logins_do_not_stop_messages(shards: u32) {
     bystanders.finish();
 }
 
-fn a_slow_comparison_times_out(shards: u32) {
+fn expensive_a_slow_comparison_times_out(shards: u32) {
     let server = start(shards, "2", ENDLESS_HASH);
     let mut slow = begin_login(&server, "slow", "secret");
     slow.expect_line("-ERR 'Authentication Timeout'");
@@ -108,7 +108,7 @@ fn is_answered(client: &mut RawClient) -> bool {
 
 /// A reload during the comparison may change the user's permissions. It never lets in a client with
 /// a wrong password.
-fn a_reload_does_not_accept_a_wrong_password(shards: u32) {
+fn expensive_a_reload_does_not_accept_a_wrong_password(shards: u32) {
     let dear = hash(11);
     let config = |more: &str| {
         format!(
@@ -159,7 +159,7 @@ fn a_reload_does_not_accept_a_wrong_password(shards: u32) {
 }
 
 /// The time of a refusal does not reveal whether a user exists: all logins wait in the same queue.
-fn unknown_users_wait_as_long_as_known_ones(shards: u32) {
+fn expensive_unknown_users_wait_as_long_as_known_ones(shards: u32) {
     let server = start(shards, "300", &hash(10));
     // Earlier logins may still be running on the other threads when a later one is answered.
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -178,7 +178,7 @@ fn unknown_users_wait_as_long_as_known_ones(shards: u32) {
     }
 }
 
-fn a_flood_of_guesses_does_not_block_other_logins(shards: u32) {
+fn expensive_a_flood_of_guesses_does_not_block_other_logins(shards: u32) {
     let dear = hash(11);
     let block = format!(
         "proxy_protocol: true\nauthorization {{ timeout: 300, users: [ {{ user: slow, password: \"{dear}\" }} ] }}"
@@ -227,7 +227,7 @@ fn a_storm_of_one_service_is_one_comparison(shards: u32) {
 
 /// Clients wait for two seconds, not for `timeout`. If all passwords were compared at the same
 /// time, no result would come before all were ready, and every client would have given up.
-fn many_users_are_accepted_one_by_one(shards: u32) {
+fn expensive_many_users_are_accepted_one_by_one(shards: u32) {
     static HASHES: LazyLock<Vec<String>> = LazyLock::new(|| {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         (0..30.max(4 * threads)).map(|_| hash(9)).collect()

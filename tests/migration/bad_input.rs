@@ -173,7 +173,7 @@ fn migrate_until(site: &Site, calls: &str, nth: u32) -> Output {
 }
 
 #[test]
-fn a_second_run_finishes_what_a_kill_has_interrupted() {
+fn expensive_a_second_run_finishes_what_a_kill_has_interrupted() {
     let (model, expected) = small_store("", "INT");
     let source = files(&model.root());
     for calls in ["syncfs", "?rename,?renameat", "renameat2", "fsync"] {

@@ -225,7 +225,7 @@ fn a_retained_message_that_has_waited_replaces_only_older_ones() {
 }
 
 #[test]
-fn a_device_that_goes_on_during_a_long_outage_replaces_its_retained_will() {
+fn expensive_a_device_that_goes_on_during_a_long_outage_replaces_its_retained_will() {
     let (hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 2s");
     let mut watcher = join(&Hello::clean("watcher"), &hub).subscribed("state", 1);
     let _first = join(&Hello::clean("first"), &leaf);
@@ -242,7 +242,7 @@ fn a_device_that_goes_on_during_a_long_outage_replaces_its_retained_will() {
 }
 
 #[test]
-fn a_persistent_device_that_outlives_its_will_must_connect_again() {
+fn expensive_a_persistent_device_that_outlives_its_will_must_connect_again() {
     let (hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 2s");
     let mut watcher = join(&Hello::clean("watcher"), &hub).subscribed("will", 1);
     let mut device = join(&Hello::persistent("d").will("will", &[]), &leaf);

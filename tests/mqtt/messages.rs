@@ -127,7 +127,7 @@ fn a_new_subscription_gets_the_last_retained_message_of_each_topic() {
 }
 
 #[test]
-fn many_retained_messages_come_whole_through_a_small_window() {
+fn expensive_many_retained_messages_come_whole_through_a_small_window() {
     let node = server(OURS[1], "max_ack_pending: 3", "");
     let mut publisher = Hello::clean("p").at(&node);
     let payload = "x".repeat(4000);

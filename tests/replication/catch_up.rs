@@ -9,7 +9,7 @@ use crate::support::ledger::Ledger;
 use serde_json::json;
 
 on_both_brands!(
-    catch_up,
+    expensive_catch_up,
     a_wiped_server_gets_everything_back,
     missed_changes_and_removals_arrive,
 );
@@ -17,7 +17,7 @@ on_both_brands!(
 const MISSED: u64 = 200_000;
 const WINDOW: u64 = 2000;
 
-fn catch_up(launch: Launch) {
+fn expensive_catch_up(launch: Launch) {
     let mut cluster = Cluster::start(launch, 3);
     cluster.client().add_stream("S", json!({}));
     cluster.settled("S", 3);

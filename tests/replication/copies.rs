@@ -9,11 +9,11 @@ use serde_json::json;
 use std::time::Duration;
 
 on_both_brands!(
-    copies_outlast_failovers_of_both_sides,
+    expensive_copies_outlast_failovers_of_both_sides,
     a_backup_is_restored_with_three_replicas
 );
 
-fn copies_outlast_failovers_of_both_sides(launch: Launch) {
+fn expensive_copies_outlast_failovers_of_both_sides(launch: Launch) {
     // Each start of an encrypted replica begins new segments.
     let mut cluster = Cluster::start_with(launch, 3, |_, member| {
         member.jetstream = Some("key: sesame".to_owned())

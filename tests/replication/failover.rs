@@ -10,7 +10,7 @@ on_both_brands!(
     failover,
     all_servers_are_killed_at_once,
     a_paused_leader_is_replaced,
-    r5_outlives_two_servers,
+    expensive_r5_outlives_two_servers,
     a_memory_stream_outlives_each_server,
 );
 
@@ -54,7 +54,7 @@ fn a_paused_leader_is_replaced(launch: Launch) {
     ledger.verify(&cluster, 3);
 }
 
-fn r5_outlives_two_servers(launch: Launch) {
+fn expensive_r5_outlives_two_servers(launch: Launch) {
     let mut cluster = Cluster::start(launch, 5);
     cluster.client().add_stream("S", json!({"num_replicas": 5}));
     cluster.settled("S", 5);

@@ -90,7 +90,7 @@ fn damage_to_the_last_write_gives_no_sequence_to_another_message() {
 }
 
 #[test]
-fn after_a_minute_the_loss_is_listed_and_the_absent_copy_is_set_aside() {
+fn expensive_after_a_minute_the_loss_is_listed_and_the_absent_copy_is_set_aside() {
     let _repeats = Repeats::allow();
     let (mut cluster, sequence) = leave_a_message_with_a_paused_leader(|bytes| bytes[0] ^= 1);
     cluster[0].stop("KILL");

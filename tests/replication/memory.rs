@@ -72,7 +72,7 @@ fn assert_within_limit(cluster: &Cluster) {
 }
 
 #[test]
-fn a_follower_with_a_frozen_disk_costs_no_memory() {
+fn expensive_a_follower_with_a_frozen_disk_costs_no_memory() {
     Frozen::with(|frozen| {
         let cluster = start(8);
         for name in (0..8).map(|number| format!("S{number}")) {
@@ -94,7 +94,7 @@ fn a_follower_with_a_frozen_disk_costs_no_memory() {
 }
 
 #[test]
-fn a_publisher_on_another_server_waits_for_the_disks() {
+fn expensive_a_publisher_on_another_server_waits_for_the_disks() {
     Frozen::with(|frozen| {
         let cluster = start(1);
         cluster.settled("S0", 3);
@@ -114,7 +114,7 @@ fn a_publisher_on_another_server_waits_for_the_disks() {
 }
 
 #[test]
-fn a_crowd_on_many_streams_gets_no_error() {
+fn expensive_a_crowd_on_many_streams_gets_no_error() {
     let cluster = start(40);
     let mut clients: Vec<Client> = (0..90).map(|it| cluster[it % 3].client()).collect();
     thread::scope(|scope| {
@@ -131,7 +131,7 @@ fn a_crowd_on_many_streams_gets_no_error() {
 }
 
 #[test]
-fn a_thousand_publishers_stay_within_the_limit() {
+fn expensive_a_thousand_publishers_stay_within_the_limit() {
     let cluster = start_with_limit(200, 256);
     let mut clients: Vec<Client> = (0..1000).map(|_| cluster[0].client()).collect();
     for round in 0..12 {

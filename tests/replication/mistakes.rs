@@ -27,7 +27,7 @@ pub(super) fn await_warning(clusters: &[&Cluster], texts: &[&str]) {
 
 /// Both have the same cluster name, and a stream `S` of their own.
 #[test]
-fn two_clusters_are_routed_together() {
+fn expensive_two_clusters_are_routed_together() {
     let mut one = Cluster::start(trunkline(), 3);
     let mut other = Cluster::start_with(trunkline(), 3, |index, member| {
         member.name = format!("t{index}");

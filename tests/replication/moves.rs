@@ -49,7 +49,7 @@ fn store_in_all(client: &mut Client, number: u64) {
 }
 
 #[test]
-fn light_streams_gather_with_their_leads_and_their_pulls() {
+fn expensive_light_streams_gather_with_their_leads_and_their_pulls() {
     let mut cluster = Cluster::start(Launch::trunkline(2).flags(["--placement", "pack"]), 3);
     let mut client = cluster.client();
     let mut puller = cluster.client();

@@ -118,7 +118,7 @@ fn consumers_that_the_catalog_does_not_know_are_not_listed_as_none() {
 
 /// A server gets leads back when it has been up for ten seconds.
 #[test]
-fn a_stepdown_away_from_a_new_server_stands() {
+fn expensive_a_stepdown_away_from_a_new_server_stands() {
     let cluster = Cluster::start(trunkline(), 3);
     let names = ["A", "B", "C"];
     for name in names {

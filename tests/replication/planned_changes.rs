@@ -9,7 +9,7 @@ use serde_json::json;
 use std::time::Duration;
 
 #[test]
-fn an_idle_stream_shows_its_replicas_as_active() {
+fn expensive_an_idle_stream_shows_its_replicas_as_active() {
     let cluster = Cluster::start(trunkline(), 3);
     let mut client = cluster.client();
     client.add_stream("S", json!({}));
@@ -24,7 +24,7 @@ fn an_idle_stream_shows_its_replicas_as_active() {
 }
 
 #[test]
-fn a_restarted_follower_gives_no_value_that_was_replaced_in_its_absence() {
+fn expensive_a_restarted_follower_gives_no_value_that_was_replaced_in_its_absence() {
     let mut cluster = Cluster::start(trunkline(), 3);
     let config = json!({"allow_direct": true, "max_msgs_per_subject": 1});
     cluster.client().add_stream("S", config);
@@ -53,7 +53,7 @@ fn a_restarted_follower_gives_no_value_that_was_replaced_in_its_absence() {
 }
 
 #[test]
-fn direct_gets_avoid_a_server_that_hangs() {
+fn expensive_direct_gets_avoid_a_server_that_hangs() {
     let mut cluster = Cluster::start_impatient(trunkline(), 3);
     cluster
         .client()

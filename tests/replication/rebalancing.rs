@@ -97,7 +97,7 @@ fn a_request_shows_the_plan_and_runs_it_once() {
 }
 
 #[test]
-fn a_hanging_move_does_not_hold_up_the_other_servers() {
+fn expensive_a_hanging_move_does_not_hold_up_the_other_servers() {
     let (cluster, ledger) = grown("peer_timeout: 2", ["any"; 5], &json!({}));
     // A file in the place of the streams' directory lets no replica begin on the last server.
     let account = cluster[4].store().join("jetstream/$G");
@@ -129,7 +129,7 @@ fn a_hanging_move_does_not_hold_up_the_other_servers() {
 }
 
 #[test]
-fn a_cluster_rebalances_by_itself_and_comes_to_rest() {
+fn expensive_a_cluster_rebalances_by_itself_and_comes_to_rest() {
     let (cluster, ledger) = grown("rebalance: true, peer_timeout: 2", ["any"; 5], &json!({}));
     let _repeats = Repeats::allow();
     eventually("a run ends", || {

@@ -183,7 +183,7 @@ fn segment_with(member: &Member, number: u64) -> PathBuf {
 }
 
 #[test]
-fn a_replica_without_its_configuration_gives_its_only_sound_copy() {
+fn expensive_a_replica_without_its_configuration_gives_its_only_sound_copy() {
     let _repeats = Repeats::allow();
     let mut cluster = filled_with(120, 50_000, "", json!({"max_bytes": 16 << 20}));
     cluster.stop_all("TERM");
@@ -196,7 +196,7 @@ fn a_replica_without_its_configuration_gives_its_only_sound_copy() {
 }
 
 #[test]
-fn three_replicas_that_each_lack_another_segment_become_whole() {
+fn expensive_three_replicas_that_each_lack_another_segment_become_whole() {
     let _repeats = Repeats::allow();
     let remove: fn(&Path) = |file| fs::remove_file(file).expect("a segment");
     for harm in [remove, files::cut_in_half] {

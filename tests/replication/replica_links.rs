@@ -66,7 +66,7 @@ fn behind_proxies() -> (Cluster, [NarrowLink; 3]) {
 }
 
 #[test]
-fn each_shard_has_its_links_which_are_no_routes_and_end_with_them() {
+fn expensive_each_shard_has_its_links_which_are_no_routes_and_end_with_them() {
     let mut cluster = Cluster::start(Launch::trunkline(2), 3);
     assert_eq!(by_shard(&cluster[0], "links"), [0.0, 0.0]);
     add_streams(&cluster, &["A", "B"]);
@@ -131,7 +131,7 @@ fn links_have_the_login_tls_and_compression_of_the_routes() {
 }
 
 #[test]
-fn a_small_stream_is_served_beside_a_flood_on_a_narrow_link() {
+fn expensive_a_small_stream_is_served_beside_a_flood_on_a_narrow_link() {
     let (cluster, proxies) = behind_proxies();
     add_streams(&cluster, &["BIG", "SMALL"]);
     for stream in ["BIG", "SMALL"] {

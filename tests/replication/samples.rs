@@ -140,7 +140,7 @@ fn assert_detaches(mut cluster: Cluster) {
 
 /// From some write on, all writes fail. The files are then as after a kill.
 #[test]
-fn a_detach_that_ends_at_any_step_can_be_repeated() {
+fn expensive_a_detach_that_ends_at_any_step_can_be_repeated() {
     let original = sample();
     let (_, report) = store_command("check", original[0].store());
     assert!(

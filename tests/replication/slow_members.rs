@@ -205,7 +205,7 @@ fn a_leader_whose_disk_alone_stands_still_hands_over() {
 }
 
 #[test]
-fn narrow_routes_cost_nothing() {
+fn expensive_narrow_routes_cost_nothing() {
     let mut cluster = Cluster::plan(trunkline(), 3);
     let links = [0, 1, 2].map(|index| NarrowLink::to(cluster[index].route_address()));
     for (member, link) in cluster.members.iter_mut().zip(&links) {
@@ -241,7 +241,7 @@ fn a_silent_leader_is_replaced_after_the_peer_timeout() {
 
 /// The votes wait for the disks for much longer than an attempt takes.
 #[test]
-fn a_start_on_slow_disks_takes_one_election_for_each_stream() {
+fn expensive_a_start_on_slow_disks_takes_one_election_for_each_stream() {
     const STREAMS: usize = 20;
     let slow_since = OnceLock::<Instant>::new();
     let is_slow = AtomicBool::new(true);

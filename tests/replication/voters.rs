@@ -33,7 +33,7 @@ fn a_server_that_has_missed_the_creation_makes_a_majority() {
 }
 
 #[test]
-fn five_replicas_acknowledge_on_three_although_two_have_missed_the_creation() {
+fn expensive_five_replicas_acknowledge_on_three_although_two_have_missed_the_creation() {
     let mut cluster = Cluster::start(trunkline(), 5);
     let _repeats = Repeats::allow();
     cluster[3].stop("INT");

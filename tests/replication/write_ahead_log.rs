@@ -166,7 +166,7 @@ fn erased_messages_and_deleted_streams_leave_the_wal_while_others_go_on() {
 }
 
 #[test]
-fn a_first_key_and_a_new_key_cover_entries_that_only_the_wal_has() {
+fn expensive_a_first_key_and_a_new_key_cover_entries_that_only_the_wal_has() {
     let mut cluster = Cluster::start(trunkline(), 3);
     let mut ledger = Ledger::begin(&cluster, "S", 10);
     let _repeats = Repeats::allow();

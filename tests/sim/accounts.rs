@@ -76,7 +76,7 @@ struct Run {
 }
 
 #[test]
-fn accounts_come_change_and_go() {
+fn expensive_accounts_come_change_and_go() {
     let crossings: usize = (0..SEEDS).map(|seed| Run::new(seed, false).run()).sum();
     assert!(crossings > 1000, "only {crossings} messages were imported");
 }

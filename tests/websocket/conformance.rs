@@ -16,7 +16,7 @@ fn raw(first: u8, payload: &[u8]) -> Vec<u8> {
 
 /// Sections 1, 5, 9, 10, 12 and 13.
 #[test]
-fn payloads_of_all_lengths_come_back() {
+fn expensive_payloads_of_all_lengths_come_back() {
     on_each(&format!("{PLAIN}, compression: true"), "", |server, _| {
         let offer = "Sec-WebSocket-Extensions: permessage-deflate; client_no_context_takeover\r\n";
         let mut web = WebSocket::join(server.websocket(), offer, QUIET);

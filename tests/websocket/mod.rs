@@ -56,7 +56,7 @@ fn messages_pass_between_all_kinds_of_clients() {
 }
 
 #[test]
-fn frames_stay_whole_for_a_client_that_reads_late() {
+fn expensive_frames_stay_whole_for_a_client_that_reads_late() {
     on_each(PLAIN, "write_deadline: \"2m\"", |server, _| {
         let mut web = WebSocket::join(server.websocket(), "", QUIET);
         web.say("SUB a 1\r\nPING\r\n");
@@ -114,7 +114,7 @@ fn compression_is_for_clients_that_ask() {
 
 /// The length is far beyond what Trunkline deflates in one turn.
 #[test]
-fn large_messages_arrive_whole_with_compression() {
+fn expensive_large_messages_arrive_whole_with_compression() {
     let block = format!("{PLAIN}, compression: true");
     on_each(&block, "write_deadline: \"2m\"", |server, _| {
         let subscribe = |subject: &str| {

@@ -33,7 +33,7 @@ fn the_archive_keeps_its_promises() {
 }
 
 #[test]
-fn the_oracle_of_the_archive_notices_mutants() {
+fn expensive_the_oracle_of_the_archive_notices_mutants() {
     for (mutant, complaint) in [
         (Mutant::ConfirmsAtOnce, "no committed state"),
         (Mutant::HidesStates, "no committed state"),

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn no_screen_is_too_small() {
+    fn expensive_no_screen_is_too_small() {
         for width in 1..40 {
             for height in 1..12 {
                 for mode in [Mode::Normal, Mode::Help, Mode::Sort("x".to_owned())] {

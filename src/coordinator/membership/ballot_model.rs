@@ -137,7 +137,7 @@ fn explore(restart: Restart) -> Result<BTreeSet<State>, Box<State>> {
 }
 
 #[test]
-fn no_order_of_events_starts_two_groups() {
+fn expensive_no_order_of_events_starts_two_groups() {
     let states = explore(Restart::KeepsPromise).expect("every state is safe");
     println!("{} states", states.len());
     for place in 1..SERVERS {

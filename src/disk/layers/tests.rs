@@ -29,7 +29,7 @@ fn segment(store: &StoreDirectory) -> (PathBuf, Vec<u8>) {
 }
 
 #[test]
-fn any_range_reads_as_it_was_written() {
+fn expensive_any_range_reads_as_it_was_written() {
     for cipher in [None, Some(StoreCipher::ChaCha), Some(StoreCipher::Aes)] {
         let scratch = Scratch::new("layers");
         let store = open(&scratch, cipher);
@@ -53,7 +53,7 @@ fn any_range_reads_as_it_was_written() {
 }
 
 #[test]
-fn a_damaged_byte_costs_two_frames_at_most() {
+fn expensive_a_damaged_byte_costs_two_frames_at_most() {
     for cipher in [None, Some(StoreCipher::Aes)] {
         let scratch = Scratch::new("frames");
         let store = open(&scratch, cipher);

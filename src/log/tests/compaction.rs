@@ -18,7 +18,7 @@ fn overwrite(run: &mut Run, keys: u32, times: u32) {
 }
 
 #[test]
-fn overwritten_messages_give_their_space_back() {
+fn expensive_overwritten_messages_give_their_space_back() {
     const SEGMENT: usize = 20_000;
     for seed in seeds(20).chain([164]) {
         let mut run = Run::new(seed);
@@ -49,7 +49,7 @@ fn overwritten_messages_give_their_space_back() {
 }
 
 #[test]
-fn removed_states_give_their_space_back_after_they_were_copied() {
+fn expensive_removed_states_give_their_space_back_after_they_were_copied() {
     for is_restarted in [false, true] {
         let mut run = Run::new(0);
         let write = |run: &mut Run| {

@@ -15,7 +15,7 @@ fn nothing_durable_is_lost_in_a_crash() {
 }
 
 #[test]
-fn a_checkpoint_and_the_batches_behind_it_give_the_same_log() {
+fn expensive_a_checkpoint_and_the_batches_behind_it_give_the_same_log() {
     let resumed = crash_at_random(true);
     assert!(resumed > 100, "only {resumed} openings have used one");
 }
@@ -130,7 +130,7 @@ fn batches_behind_a_sync_in_flight_outlive_the_process() {
 }
 
 #[test]
-fn damage_is_told_and_costs_what_it_hits() {
+fn expensive_damage_is_told_and_costs_what_it_hits() {
     for seed in seeds(300) {
         eprintln!("seed {seed}");
         let mut run = Run::new(seed);
@@ -216,7 +216,7 @@ fn no_number_in_a_record_does_harm() {
 /// With a disk that lies about fsyncs, the log's durability guarantees cannot hold. It must still
 /// open, keep working, and return no message that was never stored.
 #[test]
-fn a_lying_disk_causes_no_wrong_message() {
+fn expensive_a_lying_disk_causes_no_wrong_message() {
     for seed in seeds(300) {
         eprintln!("seed {seed}");
         let mut run = Run::new(seed);

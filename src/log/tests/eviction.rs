@@ -133,7 +133,7 @@ impl Run {
 }
 
 #[test]
-fn a_log_with_evicted_entries_behaves_like_a_list() {
+fn expensive_a_log_with_evicted_entries_behaves_like_a_list() {
     let mut evicted = 0;
     let mut resumed = 0;
     for seed in seeds(36) {
@@ -222,7 +222,7 @@ fn damage_to_a_segment_and_its_index_costs_one_message() {
 }
 
 #[test]
-fn summaries_come_back_from_a_checkpoint() {
+fn expensive_summaries_come_back_from_a_checkpoint() {
     for seed in seeds(20) {
         let mut run = Run::evicting(seed, 100_000);
         (0..20).for_each(|_| run.fill(150, 20));

@@ -137,7 +137,7 @@ fn a_long_count_compares_each_subject_once() {
 
 /// Uses more subjects than a count's cache can hold.
 #[test]
-fn a_count_of_very_many_subjects_is_exact() {
+fn expensive_a_count_of_very_many_subjects_is_exact() {
     let filter = Filter::new(trunkline_base::subject::Pattern::new(b"a.*"));
     let mut log = Log::in_memory(1, 1);
     for number in 0..270_000 {
@@ -182,7 +182,7 @@ fn list(log: &Log, patterns: &[&str]) -> (Vec<Vec<u8>>, usize) {
 }
 
 #[test]
-fn a_listing_costs_its_matches_and_the_children_at_its_wildcards() {
+fn expensive_a_listing_costs_its_matches_and_the_children_at_its_wildcards() {
     let mut log = Log::in_memory(1, 1);
     for number in 0..150_000 {
         store_at(&mut log, &format!("site.{}.{}", number / 30, number % 30));

@@ -239,7 +239,7 @@ fn lead_and_depose(mut leader: Leader) {
 }
 
 #[test]
-fn the_files_of_a_leader_have_committed_entries_only() {
+fn expensive_the_files_of_a_leader_have_committed_entries_only() {
     for seed in seeds(100) {
         eprintln!("seed {seed}");
         let changes = if seed % 4 < 2 { 0 } else { 40 };

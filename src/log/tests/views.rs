@@ -35,7 +35,7 @@ fn step(run: &mut Run, removals: u32) {
 }
 
 #[test]
-fn a_view_has_the_messages_of_its_moment() {
+fn expensive_a_view_has_the_messages_of_its_moment() {
     for seed in seeds(30) {
         let mut run = Run::new(seed);
         (0..1000).for_each(|_| step(&mut run, 2));

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_scopes_have_the_same_upper_half_of_salt() {
+    fn expensive_no_two_scopes_have_the_same_upper_half_of_salt() {
         let mut upper: Vec<u64> = (0..1 << SCOPE_BITS)
             .map(|bits| Scope::from_bits(bits).salt() >> 32)
             .collect();

@@ -401,7 +401,7 @@ fn only_buffers_of_messages_come_back_and_they_are_freed_later() {
 /// Two threads push as fast as they can while a third one drains. No message is lost, and what the
 /// second thread sends because of the first one comes later.
 #[test]
-fn drains_and_pushes_may_interleave_anywhere() {
+fn expensive_drains_and_pushes_may_interleave_anywhere() {
     const ROUNDS: u64 = 20_000;
     let mut ends = build(3, 2);
     let [cause, effect, reader] = &mut ends[..] else {

@@ -207,7 +207,7 @@ fn one_message_crosses_only_so_often() {
 }
 
 #[test]
-fn measurements_count_among_the_bytes_of_awaited_responses() {
+fn expensive_measurements_count_among_the_bytes_of_awaited_responses() {
     const BYTES: usize = 60_000;
     let mut list = chain_of(1, ResponseKind::Singleton);
     if let ExportKind::Service { latency, .. } = &mut list[1].exports[0].kind {

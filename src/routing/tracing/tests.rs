@@ -392,7 +392,7 @@ fn an_event_has_a_limit_and_says_how_much_is_not_in_it() {
 }
 
 #[test]
-fn traces_that_wait_have_a_limit_in_bytes() {
+fn expensive_traces_that_wait_have_a_limit_in_bytes() {
     let mut routers = Routers::new(2);
     let value = "h".repeat(64 * 1024);
     routers.headers = BTreeMap::from([("Key".to_owned(), vec![value])]);

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_limited() {
+    fn expensive_counts_are_limited() {
         let mut peers = with_counts(&[("y", 0)]);
         let max = u32::try_from(COUNTS_MAX).expect("a small number");
         (0..max).for_each(|account| peers.count("y", AccountId(account), of(1)));

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn remembered_subjects_are_bounded_in_bytes() {
+    fn expensive_remembered_subjects_are_bounded_in_bytes() {
         let mut granted = granted(&["a.>"], None);
         for len in [10, 200, 1_000, 4_000, 60_000] {
             for number in 0..REMEMBERED_SUBJECTS_MAX * 2 {

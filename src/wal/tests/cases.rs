@@ -284,7 +284,7 @@ fn files_are_zeroed_one_at_a_time() {
 }
 
 #[test]
-fn a_large_erasure_puts_off_the_next_one_only_for_deleted_streams() {
+fn expensive_a_large_erasure_puts_off_the_next_one_only_for_deleted_streams() {
     for way in 0..3 {
         let mut world = erasing_much();
         world.settle();

@@ -98,7 +98,7 @@ fn only_a_power_cut_takes_what_was_written_early_and_its_streams_are_named() {
 }
 
 #[test]
-fn starts_follow_each_other_with_failures_and_any_count_of_shards() {
+fn expensive_starts_follow_each_other_with_failures_and_any_count_of_shards() {
     for seed in seeds(24) {
         let mut world = world(seed);
         world.writes_early = seed % 5 < 2;
@@ -129,7 +129,7 @@ fn starts_follow_each_other_with_failures_and_any_count_of_shards() {
 }
 
 #[test]
-fn each_order_may_fail_once() {
+fn expensive_each_order_may_fail_once() {
     for failing in 0..200 {
         let mut world = world(2);
         world.failing = failing..failing + 1;
@@ -239,7 +239,7 @@ fn a_missing_or_cut_file_is_never_silently_wrong() {
 }
 
 #[test]
-fn the_files_stay_within_their_limit() {
+fn expensive_the_files_stay_within_their_limit() {
     for seed in seeds(4) {
         let mut world = World::new(seed, 1, |settings| settings.bytes_max = 1 << 20);
         let mut most = 0;

@@ -142,7 +142,7 @@ fn a_wrong_block_is_refused_by_name() {
 }
 
 #[test]
-fn a_slow_listing_of_a_running_archive_is_no_gap() {
+fn expensive_a_slow_listing_of_a_running_archive_is_no_gap() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");
     let server = archive.server();

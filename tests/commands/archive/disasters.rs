@@ -147,7 +147,7 @@ pub(super) fn all_disks_are_lost(archive: &Archive) {
 }
 
 #[test]
-fn all_disks_are_lost_with_the_mock() {
+fn expensive_all_disks_are_lost_with_the_mock() {
     all_disks_are_lost(&Archive::at(Mock::start().address, ""));
 }
 

@@ -66,7 +66,7 @@ fn the_stream_of_a_server_that_has_never_reached_the_bucket_is_missing() {
 }
 
 #[test]
-fn a_leader_without_the_block_is_a_trouble_and_a_gap() {
+fn expensive_a_leader_without_the_block_is_a_trouble_and_a_gap() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");
     let mut cluster = cluster_for(&archive);
@@ -106,7 +106,7 @@ fn a_leader_without_the_block_is_a_trouble_and_a_gap() {
 }
 
 #[test]
-fn a_first_upload_that_has_not_ended_names_the_other_streams() {
+fn expensive_a_first_upload_that_has_not_ended_names_the_other_streams() {
     let old = Mock::start();
     let new = Mock::start();
     let mut server = Archive::at(old.address, "").server();
@@ -144,7 +144,7 @@ fn a_first_upload_that_has_not_ended_names_the_other_streams() {
 }
 
 #[test]
-fn a_lost_bundle_costs_only_its_messages_until_the_server_makes_up_for_it() {
+fn expensive_a_lost_bundle_costs_only_its_messages_until_the_server_makes_up_for_it() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");
     let server = archive.server();
@@ -209,7 +209,7 @@ fn a_time_within_an_outage_of_the_bucket_is_a_gap() {
 }
 
 #[test]
-fn streams_that_are_ahead_of_their_origin_keep_their_messages() {
+fn expensive_streams_that_are_ahead_of_their_origin_keep_their_messages() {
     let mock = Mock::start();
     let (mut cluster, gate) = cluster_with_gate(&mock);
     let archive = Archive::at(mock.address, "");
@@ -294,7 +294,7 @@ fn jobs_come_back_whose_results_are_not_in_the_archive() {
 }
 
 #[test]
-fn jobs_come_back_that_were_keys_or_purged_subjects() {
+fn expensive_jobs_come_back_that_were_keys_or_purged_subjects() {
     let mock = Mock::start();
     let (mut cluster, gate) = cluster_with_gate(&mock);
     let archive = Archive::at(mock.address, "");
@@ -407,7 +407,7 @@ fn jobs_come_back_to_full_queues_new_consumers_and_deleted_queues() {
 }
 
 #[test]
-fn points_that_are_much_later_than_all_checkpoints_are_of_unknown_completeness() {
+fn expensive_points_that_are_much_later_than_all_checkpoints_are_of_unknown_completeness() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");
     let mut server = archive.server();
@@ -431,7 +431,7 @@ fn points_that_are_much_later_than_all_checkpoints_are_of_unknown_completeness()
 }
 
 #[test]
-fn a_stream_that_is_gone_without_a_deletion_comes_back_until_it_is_forgotten() {
+fn expensive_a_stream_that_is_gone_without_a_deletion_comes_back_until_it_is_forgotten() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");
     let mut server = archive.server();

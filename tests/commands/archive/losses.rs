@@ -32,7 +32,7 @@ fn check_loss(archive: &Archive, text: &str, messages: u64) {
 }
 
 #[test]
-fn the_messages_of_a_replaced_machine_are_named_until_they_are_dismissed() {
+fn expensive_the_messages_of_a_replaced_machine_are_named_until_they_are_dismissed() {
     let archive = Archive::at(Mock::start().address, "");
     let mut cluster = cluster_for(&archive);
     cluster.start_all();

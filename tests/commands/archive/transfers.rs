@@ -57,7 +57,7 @@ fn an_object_in_cold_storage_is_skipped_and_named() {
 }
 
 #[test]
-fn a_rotten_object_is_skipped_and_named() {
+fn expensive_a_rotten_object_is_skipped_and_named() {
     a_refused_object_is_skipped_and_named((503, "SlowDownRead"));
 }
 

@@ -85,7 +85,7 @@ fn expected(file: &str) -> String {
 }
 
 #[test]
-fn verdicts_are_those_of_nats_server() {
+fn expensive_verdicts_are_those_of_nats_server() {
     let files = files();
     // Starting processes takes most of the time, so run a few at a time.
     let faults: Vec<String> = thread::scope(|scope| {

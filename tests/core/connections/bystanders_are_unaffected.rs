@@ -10,7 +10,7 @@ use std::time::Duration;
 
 on_1_2_and_4_shards!(
     garbage,
-    binary_floods,
+    expensive_binary_floods,
     half_open_connections,
     wrong_sizes,
     overflowing_numbers,
@@ -97,7 +97,7 @@ fn garbage(shards: u32) {
     });
 }
 
-fn binary_floods(shards: u32) {
+fn expensive_binary_floods(shards: u32) {
     beside_bystanders(shards, |address| {
         thread::scope(|scope| {
             for seed in 0..4 {

@@ -12,9 +12,9 @@ const ROUNDS: usize = 4;
 /// If each of the 8,500 connections leaked its 2 KiB, every round would add 17 MiB.
 const GROWTH_MAX_KIB: u64 = 6 << 10;
 
-on_1_2_and_4_shards!(nothing_is_left);
+on_1_2_and_4_shards!(expensive_nothing_is_left);
 
-fn nothing_is_left(shards: u32) {
+fn expensive_nothing_is_left(shards: u32) {
     let server = Launch::trunkline(shards)
         .start()
         .expect("the server starts");

@@ -23,7 +23,7 @@ on_both_servers!(
 );
 on_1_2_and_4_shards!(
     a_line_over_a_unix_socket_is_answered,
-    a_client_that_does_not_read_is_closed,
+    expensive_a_client_that_does_not_read_is_closed,
     a_password_is_compared_first,
 );
 
@@ -202,7 +202,7 @@ fn a_line_over_a_unix_socket_is_answered(shards: u32) {
     }
 }
 
-fn a_client_that_does_not_read_is_closed(shards: u32) {
+fn expensive_a_client_that_does_not_read_is_closed(shards: u32) {
     let server = Launch::trunkline(shards)
         .start()
         .expect("the server starts");

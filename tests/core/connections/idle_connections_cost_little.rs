@@ -15,9 +15,9 @@ const WATCHED: Duration = Duration::from_secs(3);
 /// Thousandths of one core.
 const PROCESSOR_MAX: u32 = 50;
 
-on_1_2_and_4_shards!(idle_connections);
+on_1_2_and_4_shards!(expensive_idle_connections);
 
-fn idle_connections(shards: u32) {
+fn expensive_idle_connections(shards: u32) {
     let server = Launch::trunkline(shards)
         .start()
         .expect("the server starts");

@@ -26,8 +26,8 @@ macro_rules! on_3_and_4_shards {
 }
 
 on_3_and_4_shards!(
-    what_was_confirmed_comes_first,
-    what_was_confirmed_comes_before_a_drain_is_over,
+    expensive_what_was_confirmed_comes_first,
+    expensive_what_was_confirmed_comes_before_a_drain_is_over,
     a_request_comes_before_its_reply
 );
 
@@ -49,7 +49,7 @@ fn in_groups(shards: u32, rounds: impl Fn(usize, [RawClient; 3]) + Sync) {
     });
 }
 
-fn what_was_confirmed_comes_first(shards: u32) {
+fn expensive_what_was_confirmed_comes_first(shards: u32) {
     in_groups(shards, |number, [mut first, mut second, mut third]| {
         let subject = format!("told.{number}");
         subscribe(&mut third, &format!("{subject} 1"));
@@ -65,7 +65,7 @@ fn what_was_confirmed_comes_first(shards: u32) {
 
 /// A client drains a subscription with `UNSUB` and `PING`. Messages that others published earlier
 /// must arrive before the `PONG`.
-fn what_was_confirmed_comes_before_a_drain_is_over(shards: u32) {
+fn expensive_what_was_confirmed_comes_before_a_drain_is_over(shards: u32) {
     in_groups(shards, |number, [mut publisher, _, mut subscriber]| {
         let subject = format!("told.{number}");
         for round in 0..ROUNDS {

@@ -10,9 +10,9 @@ const WARM: u32 = 2;
 /// How much as many rounds again may add: a fraction of what leaks would cost.
 const GROWTH_MAX_KIB: u64 = 32 << 10;
 
-on_1_2_and_4_shards!(memory_is_freed);
+on_1_2_and_4_shards!(expensive_memory_is_freed);
 
-fn memory_is_freed(shards: u32) {
+fn expensive_memory_is_freed(shards: u32) {
     let server = Launch::trunkline(shards)
         .start()
         .expect("the server starts");

@@ -475,7 +475,7 @@ fn a_connection_keeps_16_idle_sessions() {
 }
 
 #[test]
-fn a_quiet_subscription_gets_heartbeats_and_ends_with_lame_duck_mode() {
+fn expensive_a_quiet_subscription_gets_heartbeats_and_ends_with_lame_duck_mode() {
     let server = start(1, "");
     let mut events = Http::to(&server, "");
     events.ask("GET /v1/subscribe/a", "");

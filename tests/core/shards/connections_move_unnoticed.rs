@@ -15,8 +15,8 @@ use std::thread;
 use std::time::Duration;
 
 on_1_2_and_4_shards!(
-    streams_groups_and_requests_go_on,
-    tls_and_large_messages_go_on,
+    expensive_streams_groups_and_requests_go_on,
+    expensive_tls_and_large_messages_go_on,
     limits_and_pages_know_where_they_are
 );
 
@@ -111,7 +111,7 @@ fn ask(client: &mut RawClient, subject: &str, body: &str) -> Value {
     serde_json::from_slice(&answer.body).expect("valid JSON")
 }
 
-fn streams_groups_and_requests_go_on(shards: u32) {
+fn expensive_streams_groups_and_requests_go_on(shards: u32) {
     let server = launch(shards).start().expect("the server starts");
     let address = server.address();
     let mut operator = Operator::join(&server, shards, |at| join_as(at, "sys", "p"));
@@ -206,7 +206,7 @@ fn hear_all(mut client: RawClient, in_order: bool) -> Vec<(usize, usize)> {
     }
 }
 
-fn tls_and_large_messages_go_on(shards: u32) {
+fn expensive_tls_and_large_messages_go_on(shards: u32) {
     let certificates = Certificates::create();
     let launch = launch(shards).config_line(&certificates.block("").replace('\n', " "));
     let server = launch.start().expect("the server starts");

@@ -35,7 +35,7 @@ fn a_shard_leaves_a_busy_core() {
 }
 
 #[test]
-fn a_shard_that_is_always_pinned_stays() {
+fn expensive_a_shard_that_is_always_pinned_stays() {
     let (server, core) = pinned("always");
     let _loops = busy_loops(core);
     with_work(&server, || {

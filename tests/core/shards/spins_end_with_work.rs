@@ -20,7 +20,7 @@ const SLACK: u64 = 10;
 const LISTEN_MIN: Duration = Duration::from_micros(50);
 
 #[test]
-fn a_spin_that_paid_found_something() {
+fn expensive_a_spin_that_paid_found_something() {
     let server = Launch::trunkline(2)
         .flags(["-m", "-1"])
         .start()

@@ -56,7 +56,7 @@ fn copy_a_slow_message(brands: [Brand; 2]) {
 }
 
 #[test]
-fn a_mirror_waits_for_a_slow_message() {
+fn expensive_a_mirror_waits_for_a_slow_message() {
     copy_a_slow_message([OURS; 2]);
 }
 
@@ -68,7 +68,7 @@ fn a_mirror_waits_for_a_slow_message_with_nats_server() {
 }
 
 #[test]
-fn a_mirror_replaces_a_durable_consumer_that_is_gone() {
+fn expensive_a_mirror_replaces_a_durable_consumer_that_is_gone() {
     let (hub, leaf, _link) = domains([OURS; 2], "");
     let mut origin = hub.client();
     let mut copy = leaf.client();
@@ -108,7 +108,7 @@ fn copy_over_a_long_way(hub: Brand) {
 }
 
 #[test]
-fn a_source_takes_a_late_answer() {
+fn expensive_a_source_takes_a_late_answer() {
     copy_over_a_long_way(OURS);
 }
 

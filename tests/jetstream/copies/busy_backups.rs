@@ -46,7 +46,7 @@ fn keys_that_are_overwritten_or_deleted_meanwhile_are_in_the_archive() {
 }
 
 #[test]
-fn messages_that_are_purged_meanwhile_are_in_the_archive() {
+fn expensive_messages_that_are_purged_meanwhile_are_in_the_archive() {
     compare(json!({}), |client| {
         assert_eq!(client.must("STREAM.PURGE.O", "")["purged"], KEYS);
         put(client, 0, 1);
@@ -54,7 +54,7 @@ fn messages_that_are_purged_meanwhile_are_in_the_archive() {
 }
 
 #[test]
-fn jobs_that_are_done_meanwhile_are_in_the_archive() {
+fn expensive_jobs_that_are_done_meanwhile_are_in_the_archive() {
     compare(json!({"retention": "workqueue"}), |client| {
         for job in client.fetch("O", "C", 100, PATIENCE) {
             client.ack(&job, "+ACK");

@@ -14,7 +14,7 @@ on_both_servers!(
     a_mirror_filters_transforms_and_begins_late,
     a_mirror_takes_the_messages_of_a_work_queue,
     a_mirror_is_promoted,
-    a_mirror_reads_another_account,
+    expensive_a_mirror_reads_another_account,
     a_mirror_asks_as_exports_expect,
 );
 
@@ -126,7 +126,7 @@ const ACCOUNTS: &str = r#"accounts {
                 {service: {account: A, subject: "$JS.FC.>"}}, {stream: {account: A, subject: "to.b.>"}}] }
 }"#;
 
-fn a_mirror_reads_another_account(launch: Launch) {
+fn expensive_a_mirror_reads_another_account(launch: Launch) {
     let server = StoringServer::start(launch.config_line(ACCOUNTS));
     let mut owner = server.client_of("a");
     let mut guest = server.client_of("b");

@@ -146,7 +146,7 @@ fn counters_of_sources_add_up(launch: Launch) {
 }
 
 #[test]
-fn kills_leave_no_gap_and_no_duplicate() {
+fn expensive_kills_leave_no_gap_and_no_duplicate() {
     for retention in ["limits", "workqueue"] {
         let (mut server, mut client) = start(Launch::trunkline(2), json!({"retention": retention}));
         add(&mut client, "S", from_o());

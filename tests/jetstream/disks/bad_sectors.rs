@@ -32,7 +32,7 @@ fn lose_sector(server: &mut StoringServer, segment: &Path) -> u64 {
 }
 
 #[test]
-fn an_encrypted_segment_keeps_its_messages() {
+fn expensive_an_encrypted_segment_keeps_its_messages() {
     let lines = format!("max_file_store: 16MB\n{KEY}");
     for (signal, has_spares) in [("KILL", true), ("INT", false)] {
         let mut server = filled(&lines, "none");

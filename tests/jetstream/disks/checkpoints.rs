@@ -81,7 +81,7 @@ fn a_start_reads_all_segments_if_the_checkpoint_is_damaged() {
 }
 
 #[test]
-fn ids_lifetimes_and_schedules_come_back_without_their_messages_being_read() {
+fn expensive_ids_lifetimes_and_schedules_come_back_without_their_messages_being_read() {
     for signal in ["INT", "KILL"] {
         let mut server = StoringServer::start(Launch::trunkline(1));
         let mut client = server.client();

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 #[test]
-fn a_creation_that_was_not_answered_vanishes_quietly() {
+fn expensive_a_creation_that_was_not_answered_vanishes_quietly() {
     for (lines, bytes_left) in [("", 0), ("", 100), (KEY, 100)] {
         let is_armed = AtomicBool::new(true);
         let is_flushing = AtomicBool::new(false);

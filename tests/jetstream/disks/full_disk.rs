@@ -102,7 +102,7 @@ fn await_room(client: &mut ApiClient, subject: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn the_default_limit_comes_before_the_end_of_the_disk() {
+fn expensive_the_default_limit_comes_before_the_end_of_the_disk() {
     assert_root();
     let mut volume = SmallVolume::start(12, "");
     let mut client = with_queue(&volume);
@@ -119,7 +119,7 @@ fn the_default_limit_comes_before_the_end_of_the_disk() {
 
 #[test]
 #[ignore = "needs root"]
-fn acks_free_a_disk_that_the_stream_has_filled() {
+fn expensive_acks_free_a_disk_that_the_stream_has_filled() {
     assert_root();
     let mut volume = SmallVolume::start(8, NO_LIMIT);
     let mut client = with_queue(&volume);
@@ -224,7 +224,7 @@ fn a_program_that_keeps_writing_gets_only_parts_of_the_reserve() {
 
 #[test]
 #[ignore = "needs root"]
-fn acks_free_a_disk_that_others_have_filled() {
+fn expensive_acks_free_a_disk_that_others_have_filled() {
     frees_a_disk_that_others_have_filled(|client| {
         let count = client.state("Q")["messages"].as_u64().expect("a count");
         work(client, count, true);
@@ -283,7 +283,7 @@ fn files_follow_what_a_stream_holds() {
 
 /// Overwrites leave a part of each segment unused, and none of them half.
 #[test]
-fn a_bucket_that_takes_most_of_the_volume_can_be_overwritten() {
+fn expensive_a_bucket_that_takes_most_of_the_volume_can_be_overwritten() {
     const KEYS: u64 = 560;
     let volume = SmallVolume::start(40, "");
     let mut client = volume.server.client();

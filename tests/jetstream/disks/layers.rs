@@ -72,7 +72,7 @@ fn format(store: &Path) -> String {
 }
 
 #[test]
-fn no_file_of_an_encrypted_store_has_a_message_or_a_subject() {
+fn expensive_no_file_of_an_encrypted_store_has_a_message_or_a_subject() {
     for cipher in ["chacha", "aes"] {
         let mut server = StoringServer::start_with(
             Launch::trunkline(2),
@@ -104,7 +104,7 @@ fn no_file_of_an_encrypted_store_has_a_message_or_a_subject() {
 }
 
 #[test]
-fn a_store_gets_a_key_and_then_another_and_opens_with_no_other() {
+fn expensive_a_store_gets_a_key_and_then_another_and_opens_with_no_other() {
     let mut server = StoringServer::start_with(Launch::trunkline(2), SMALL);
     fill(&mut server.client(), r#","compression":"s2""#);
     server.stop("KILL");
@@ -141,7 +141,7 @@ fn a_store_gets_a_key_and_then_another_and_opens_with_no_other() {
 }
 
 #[test]
-fn closed_segments_of_a_compressed_stream_shrink_and_still_erase() {
+fn expensive_closed_segments_of_a_compressed_stream_shrink_and_still_erase() {
     let mut server = StoringServer::start_with(Launch::trunkline(2), SMALL);
     let mut client = server.client();
     fill(&mut client, "");

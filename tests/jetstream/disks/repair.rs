@@ -54,7 +54,7 @@ fn repair(server: &StoringServer) -> String {
 }
 
 #[test]
-fn segments_without_heads_give_their_messages_back() {
+fn expensive_segments_without_heads_give_their_messages_back() {
     // In an encrypted file, the head of the segment is the second block of 64 bytes.
     for (lines, head) in [("", 0), (KEY, 64)] {
         for is_started_before in [false, true] {

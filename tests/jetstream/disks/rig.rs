@@ -109,7 +109,7 @@ fn range_in(variable: &str, all: Range<u32>) -> Option<Range<u32>> {
 }
 
 #[test]
-fn every_file_operation_may_fail() {
+fn expensive_every_file_operation_may_fail() {
     let calls = Plan::default().run().expect("no call fails");
     assert!(calls > 300, "only {calls} calls were seen");
     let plans: Vec<Plan> = match range_in("FILE_FAULT_CALLS", 0..calls) {

@@ -246,7 +246,7 @@ fn messages_of_another_stream_are_refused_counted_and_logged() {
 }
 
 #[test]
-fn publishers_get_errors_when_the_disk_stands_still() {
+fn expensive_publishers_get_errors_when_the_disk_stands_still() {
     Disk::with(|disk| {
         let server = start(2, LITTLE_MEMORY);
         let mut client = server.client();

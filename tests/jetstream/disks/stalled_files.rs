@@ -77,7 +77,7 @@ fn stalled_certificates_hold_up_no_other_block() {
 }
 
 #[test]
-fn a_stalled_keys_file_is_reported() {
+fn expensive_a_stalled_keys_file_is_reported() {
     const ISSUER: &str = "https://issuer.example";
     with_mount(|is_stalled| {
         let folder = Folder::create().expect("a folder");

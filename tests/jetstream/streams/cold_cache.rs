@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 on_both_servers!(
     a_key_of_a_full_bucket_is_overwritten_after_a_restart,
     batches_go_on_from_the_stored_values_of_counters,
-    a_burst_of_gets_for_values_on_the_disk_is_answered,
+    expensive_a_burst_of_gets_for_values_on_the_disk_is_answered,
     gets_that_wait_for_the_disk_are_answered_when_the_stream_is_deleted,
 );
 
@@ -112,7 +112,7 @@ fn burst_of_gets(keys: usize) -> String {
 }
 
 /// They are far more than may wait for one stream.
-fn a_burst_of_gets_for_values_on_the_disk_is_answered(launch: Launch) {
+fn expensive_a_burst_of_gets_for_values_on_the_disk_is_answered(launch: Launch) {
     const KEYS: usize = 20_000;
     let server = cold_bucket(launch, KEYS);
     let mut client = server.client();

@@ -216,7 +216,7 @@ fn a_mirror_at_the_edge_does_not_answer_for_an_origin_with_consistent_reads() {
 }
 
 #[test]
-fn mirrors_and_sources_go_on_after_an_outage() {
+fn expensive_mirrors_and_sources_go_on_after_an_outage() {
     each(&PAIRS, |brands| {
         let (hub, mut edge, link) = domains(brands);
         for (node, other) in [(&hub, "edge"), (&edge, "hub")] {

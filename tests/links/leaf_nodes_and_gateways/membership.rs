@@ -78,7 +78,7 @@ fn two_remotes_to_one_cluster_bring_each_message_once() {
 }
 
 #[test]
-fn subscriptions_are_back_after_a_restart_of_either_side() {
+fn expensive_subscriptions_are_back_after_a_restart_of_either_side() {
     each(&PAIRS, |brands| {
         each(&["leaf node", "gateway"], |kind| {
             let mut nodes = match kind {

@@ -47,7 +47,7 @@ fn planned(names: [&str; 2], brands: [Brand; 2]) -> [Node; 2] {
 }
 
 #[test]
-fn a_cluster_of_leaf_nodes_on_a_cluster() {
+fn expensive_a_cluster_of_leaf_nodes_on_a_cluster() {
     let own = [Trunkline(2), Trunkline(1)];
     let mixed = [Trunkline(1), NatsServer];
     let cases = [
@@ -73,7 +73,7 @@ fn a_cluster_of_leaf_nodes_on_a_cluster() {
 
 /// The second and the third cluster know only the first one, which has two servers and a leaf node.
 #[test]
-fn three_clusters_find_each_other() {
+fn expensive_three_clusters_find_each_other() {
     let cases = [
         [Trunkline(2), Trunkline(1), Trunkline(1)],
         [Trunkline(1), NatsServer, Trunkline(2)],

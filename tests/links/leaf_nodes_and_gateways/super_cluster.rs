@@ -84,7 +84,7 @@ fn clusters_that_start_apart_found_one_catalog() {
 }
 
 #[test]
-fn streams_are_placed_and_moved_by_cluster() {
+fn expensive_streams_are_placed_and_moved_by_cluster() {
     let mut east = planned::<3>(Trunkline(1), "e");
     let mut west = planned::<3>(Trunkline(1), "w");
     run("east", &mut east, ("west", &west[0]), "leafnodes { @leaf }");
@@ -199,7 +199,7 @@ fn streams_are_placed_and_moved_by_cluster() {
 }
 
 #[test]
-fn a_cluster_without_jetstream_uses_the_streams_of_another_one() {
+fn expensive_a_cluster_without_jetstream_uses_the_streams_of_another_one() {
     const ACCOUNTS: &str = "accounts { \"$SYS\" { users: [{ user: sys, password: p }] } }";
     each(&PAIRS, |[storing, plain]| {
         let mut east = planned::<2>(storing, "e");

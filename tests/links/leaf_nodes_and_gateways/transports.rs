@@ -6,7 +6,7 @@ use crate::links::nodes::{
 use crate::support::narrow_link::NarrowLink;
 
 #[test]
-fn tls_begins_behind_the_info_or_before_it() {
+fn expensive_tls_begins_behind_the_info_or_before_it() {
     let certificates = certificates();
     let cases = [("false", "false"), ("true", "true"), ("\"50ms\"", "false")];
     each(&PAIRS, |[hub, leaf]| {

@@ -81,7 +81,7 @@ fn routes_share_one_certificate(launch: Launch) {
 }
 
 #[test]
-fn a_trusted_certificate_must_still_be_right() {
+fn expensive_a_trusted_certificate_must_still_be_right() {
     let expired = SelfSigned::new("localhost", |params| {
         params.not_after = date_time_ymd(2001, 1, 1);
     });

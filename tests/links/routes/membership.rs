@@ -30,7 +30,7 @@ fn await_urls(client: &mut RawClient, servers: &[&Server]) {
 }
 
 #[test]
-fn six_servers_that_know_one_seed_make_a_full_mesh() {
+fn expensive_six_servers_that_know_one_seed_make_a_full_mesh() {
     let mixed = [
         NatsServer,
         Trunkline(1),
@@ -47,7 +47,7 @@ fn six_servers_that_know_one_seed_make_a_full_mesh() {
 }
 
 #[test]
-fn servers_that_all_dial_each_other_keep_one_link_in_each_slot() {
+fn expensive_servers_that_all_dial_each_other_keep_one_link_in_each_slot() {
     for kinds in TRIOS {
         let mut mesh = Mesh::default();
         for (index, kind) in kinds.into_iter().enumerate() {
@@ -81,7 +81,7 @@ fn servers_that_all_dial_each_other_keep_one_link_in_each_slot() {
 }
 
 #[test]
-fn pools_of_different_sizes_work_together() {
+fn expensive_pools_of_different_sizes_work_together() {
     let accounts = "accounts { A { users: [{user: a, password: a}] }, B { users: [{user: b, password: b}] }, \
                     D { users: [{user: d, password: d}] } }";
     for kinds in &PAIRS[..3] {
@@ -107,7 +107,7 @@ fn pools_of_different_sizes_work_together() {
 }
 
 #[test]
-fn servers_agree_on_compression() {
+fn expensive_servers_agree_on_compression() {
     for kinds in PAIRS {
         for (modes, agreed) in [
             (["accept", "accept"], ["off", "off"]),
@@ -134,7 +134,7 @@ fn servers_agree_on_compression() {
 }
 
 #[test]
-fn generated_cluster_names_give_way() {
+fn expensive_generated_cluster_names_give_way() {
     for kinds in TRIOS {
         // nats-server goes on calling its name generated after it has taken a configured one.
         let lasts = ["name: \"\"", "name: fixed"];
@@ -234,7 +234,7 @@ fn a_lame_duck_leaves_the_lists_of_all_clients_and_still_routes() {
 }
 
 #[test]
-fn a_seed_that_is_killed_and_started_again_is_found() {
+fn expensive_a_seed_that_is_killed_and_started_again_is_found() {
     for kinds in TRIOS {
         let mut mesh = Mesh::new(&kinds, Config::default());
         let mut subscriber = mesh.subscriber(1, QUIET, &["kept"]);
@@ -252,7 +252,7 @@ fn a_seed_that_is_killed_and_started_again_is_found() {
 }
 
 #[test]
-fn a_paused_server_is_given_up_and_comes_back() {
+fn expensive_a_paused_server_is_given_up_and_comes_back() {
     for kinds in &TRIOS[..3] {
         let mesh = Mesh::new(
             kinds,
@@ -382,7 +382,7 @@ fn assert_delivers_once(mesh: &Mesh, links_each: usize) {
 }
 
 #[test]
-fn a_reload_changes_the_size_of_the_pool() {
+fn expensive_a_reload_changes_the_size_of_the_pool() {
     for kinds in PAIRS {
         let mesh = Mesh::new(&kinds, Config::more(ACCOUNT));
         for (index, size, links_each) in [(0, 5, 6), (1, 7, 8), (1, 2, 6), (0, 1, 3)] {
@@ -393,7 +393,7 @@ fn a_reload_changes_the_size_of_the_pool() {
 }
 
 #[test]
-fn an_account_that_one_server_pins_is_pinned_by_all() {
+fn expensive_an_account_that_one_server_pins_is_pinned_by_all() {
     // Among three nats-servers, some links come only when all have reloaded.
     for kinds in &TRIOS[..4] {
         let mesh = Mesh::new(kinds, Config::more(ACCOUNT));

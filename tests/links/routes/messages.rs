@@ -14,7 +14,7 @@ fn sids(client: &mut RawClient) -> Vec<String> {
 }
 
 #[test]
-fn a_message_reaches_each_matching_subscription_once() {
+fn expensive_a_message_reaches_each_matching_subscription_once() {
     for kinds in TRIOS {
         let mesh = Mesh::new(&kinds, Config::default());
         let patterns = ["a.b", "a.*", "a.>", "a.c"];
@@ -35,7 +35,7 @@ fn a_message_reaches_each_matching_subscription_once() {
 }
 
 #[test]
-fn messages_keep_their_order_and_their_bytes() {
+fn expensive_messages_keep_their_order_and_their_bytes() {
     for (kinds, compression) in PAIRS
         .iter()
         .flat_map(|kinds| [(kinds, "off"), (kinds, "s2_fast")])
@@ -84,7 +84,7 @@ fn messages_keep_their_order_and_their_bytes() {
 }
 
 #[test]
-fn a_queue_group_gets_each_message_once_in_the_whole_cluster() {
+fn expensive_a_queue_group_gets_each_message_once_in_the_whole_cluster() {
     const COUNT: usize = 1200;
     for kinds in TRIOS {
         let mesh = Mesh::new(&kinds, Config::default());
@@ -132,7 +132,7 @@ fn a_queue_group_with_members_beside_the_publisher_loses_nothing() {
 
 /// The subscription for the reply is new each time, and is sent with the request.
 #[test]
-fn a_reply_never_misses_its_new_subscription() {
+fn expensive_a_reply_never_misses_its_new_subscription() {
     for kinds in PAIRS {
         let mesh = Mesh::new(&kinds, Config::default());
         for (from, to) in [(0, 1), (1, 0)] {
@@ -311,7 +311,7 @@ fn many_subscriptions(mesh: &Mesh, count: usize) -> RawClient {
 }
 
 #[test]
-fn a_server_that_joins_learns_many_subscriptions() {
+fn expensive_a_server_that_joins_learns_many_subscriptions() {
     const COUNT: usize = 50_000;
     for [first, second] in PAIRS {
         let mut mesh = Mesh::start(&[first], |_| Config::default());
@@ -388,7 +388,7 @@ fn a_leaf_node_of_a_nats_server_reaches_the_whole_cluster() {
 }
 
 #[test]
-fn after_a_flush_all_servers_know_a_subscription() {
+fn expensive_after_a_flush_all_servers_know_a_subscription() {
     for kinds in [TRIOS[0], TRIOS[3]] {
         let mesh = Mesh::new(&kinds, Config::default());
         let mut subscribers = [(); 2].map(|()| mesh.subscriber(0, QUIET, &["flushed"]));

@@ -86,7 +86,7 @@ fn routez_and_varz_have_the_fields_and_figures_of_nats_server() {
 }
 
 #[test]
-fn all_servers_answer_a_ping_of_the_system_account() {
+fn expensive_all_servers_answer_a_ping_of_the_system_account() {
     for kinds in TRIOS {
         let mesh = Mesh::new(&kinds, Config::more(SYSTEM));
         for index in 0..3 {
@@ -117,7 +117,7 @@ fn all_servers_answer_a_ping_of_the_system_account() {
 }
 
 #[test]
-fn a_request_about_its_own_user_has_one_answer() {
+fn expensive_a_request_about_its_own_user_has_one_answer() {
     for kinds in TRIOS {
         let mesh = Mesh::new(&kinds, Config::more(SYSTEM));
         for index in 0..3 {
@@ -253,7 +253,7 @@ fn accounts_count_their_messages_over_routes() {
 }
 
 #[test]
-fn the_subjects_of_other_servers_have_a_limit_on_a_page() {
+fn expensive_the_subjects_of_other_servers_have_a_limit_on_a_page() {
     // A `<` takes six bytes as JSON, and is there twice. So 3,105 of these subjects fit.
     let subjects = (0..3_120).map(|number| format!("{number:04}{}", "<".repeat(1_800)));
     let subjects: Vec<String> = subjects.collect();

@@ -118,7 +118,7 @@ fn an_answer_that_is_too_late_for_one_dial_serves_the_next() {
 
 #[test]
 #[ignore = "needs root"]
-fn silent_names_are_asked_for_once_and_hold_up_no_other_server() {
+fn expensive_silent_names_are_asked_for_once_and_hold_up_no_other_server() {
     with_name_server(None, |asked| {
         let names = ["a", "b", "c", "d", "e"];
         let server = start("s", &names.map(|name| format!("nats://{name}.test:6222")));

@@ -71,7 +71,7 @@ fn the_password_of_the_route_port_may_be_a_hash() {
 }
 
 #[test]
-fn links_are_encrypted_and_compressed() {
+fn expensive_links_are_encrypted_and_compressed() {
     let certificates = Certificates::create();
     let tls = tls(&certificates, "route");
     for (kinds, compression) in TRIOS
@@ -97,7 +97,7 @@ fn links_are_encrypted_and_compressed() {
 }
 
 #[test]
-fn a_certificate_of_another_authority_gets_no_link() {
+fn expensive_a_certificate_of_another_authority_gets_no_link() {
     let own = Certificates::create();
     let other = Certificates::create();
     let trusted = tls(&own, "route");

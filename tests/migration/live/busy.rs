@@ -121,7 +121,7 @@ fn while_working(
 }
 
 #[test]
-fn batch_workers_repeat_nothing_and_block_nothing() {
+fn expensive_batch_workers_repeat_nothing_and_block_nothing() {
     let (pair, mut old) = Pair::start();
     add(&mut old, "S", json!({}));
     old.add_consumer("S", "C", EXPLICIT);
@@ -176,7 +176,7 @@ fn streams_and_consumers_that_come_and_go_during_the_pause_move_as_they_are() {
 }
 
 #[test]
-fn constant_churn_does_not_prevent_a_cut_over() {
+fn expensive_constant_churn_does_not_prevent_a_cut_over() {
     let (pair, mut old) = Pair::start();
     add(&mut old, "S", json!({}));
     old.store("S", b"kept");

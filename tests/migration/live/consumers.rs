@@ -175,7 +175,7 @@ fn what_a_consumer_gets_differently_is_named() {
 }
 
 #[test]
-fn a_replicated_consumer_of_2_10_keeps_its_start_at_the_last_message() {
+fn expensive_a_replicated_consumer_of_2_10_keeps_its_start_at_the_last_message() {
     let cluster = Cluster::start(nats(10), 3);
     let new = StoringServer::start(trunkline());
     let mut old = ApiClient::join(cluster[0].server(), "");

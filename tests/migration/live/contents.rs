@@ -181,7 +181,7 @@ fn nats_py_declares_a_bucket_of_2_10_as_before() {
 
 /// Too many holes to list them.
 #[test]
-fn a_bucket_with_very_many_holes_is_compared_by_its_subjects() {
+fn expensive_a_bucket_with_very_many_holes_is_compared_by_its_subjects() {
     let (pair, mut old) = Pair::start();
     add(
         &mut old,

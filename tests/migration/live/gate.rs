@@ -237,7 +237,7 @@ fn the_copy_of_a_busy_bucket_keeps_only_its_history() {
 }
 
 #[test]
-fn a_far_queue_is_copied_whole() {
+fn expensive_a_far_queue_is_copied_whole() {
     let (pair, mut old) = Pair::start();
     add(&mut old, "S", json!({"retention": "workqueue"}));
     flood(&mut old, 20_000, |_| "S".to_owned());

@@ -42,7 +42,7 @@ fn serves(client: &mut ApiClient, subject: &str) -> bool {
 }
 
 #[test]
-fn a_cut_over_that_wakes_up_behind_a_second_one_leaves_the_fences() {
+fn expensive_a_cut_over_that_wakes_up_behind_a_second_one_leaves_the_fences() {
     for step in ["pausing", "fencing"] {
         let (pair, mut old) = with_pending();
         let mut first = pair.begin(&["--cut-over", "--ack-wait", "1s"]);
@@ -106,7 +106,7 @@ fn a_switch_with_the_line_ends_of_windows_is_refused_before_the_fence() {
 }
 
 #[test]
-fn a_dead_server_with_the_consumer_of_a_watcher_leaves_one_side_serving() {
+fn expensive_a_dead_server_with_the_consumer_of_a_watcher_leaves_one_side_serving() {
     let mut cluster = Cluster::start(nats(LATEST), 3);
     let new = StoringServer::start(trunkline());
     let mut old = ApiClient::join(cluster[0].server(), "");
@@ -306,7 +306,7 @@ fn updated(listener: &mut ApiClient) -> String {
 }
 
 #[test]
-fn an_undo_removes_the_fences_against_the_flow() {
+fn expensive_an_undo_removes_the_fences_against_the_flow() {
     let (pair, mut old) = with_pending();
     let mut listener = add_chain(&pair);
     let mut run = pair.begin(&["--cut-over", "--ack-wait", "2s"]);
@@ -319,7 +319,7 @@ fn an_undo_removes_the_fences_against_the_flow() {
 }
 
 #[test]
-fn an_abort_removes_the_fences_against_the_flow() {
+fn expensive_an_abort_removes_the_fences_against_the_flow() {
     let (pair, _) = Pair::start();
     let mut listener = add_chain(&pair);
     pair.cut_over();
@@ -332,7 +332,7 @@ fn an_abort_removes_the_fences_against_the_flow() {
 }
 
 #[test]
-fn a_cut_over_that_wakes_up_behind_an_abort_fences_no_further_stream() {
+fn expensive_a_cut_over_that_wakes_up_behind_an_abort_fences_no_further_stream() {
     let (pair, _) = Pair::start();
     let mut listener = add_chain(&pair);
     let run = pair.begin(&["--cut-over"]);

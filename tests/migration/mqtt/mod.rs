@@ -158,7 +158,7 @@ fn an_import_names_what_the_store_lacks() {
 }
 
 #[test]
-fn the_clients_of_a_cluster_go_on_after_an_import() {
+fn expensive_the_clients_of_a_cluster_go_on_after_an_import() {
     let mut theirs = Brokers::plan(nats(LATEST), 3);
     fill(theirs.start());
     theirs.stop_when_settled();

@@ -145,7 +145,7 @@ fn assert_streams(server: &Server) {
 }
 
 #[test]
-fn a_start_waits_for_migrate_which_leaves_the_old_files_alone() {
+fn expensive_a_start_waits_for_migrate_which_leaves_the_old_files_alone() {
     for is_separate in [false, true] {
         let site = Site::new();
         let before = files(&site.old);

@@ -76,7 +76,7 @@ pub(super) fn survive_the_leader(images: &[Image; 3], names: &[String; 3], argum
 
 #[test]
 #[ignore = "needs root"]
-fn the_services_of_the_compose_file_replicate() {
+fn expensive_the_services_of_the_compose_file_replicate() {
     let network = Network::enter();
     let arguments = packaged_words("cluster/compose.yaml", "command: ");
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();

@@ -223,7 +223,7 @@ fn messages_of_stream_imports_are_counted() {
 
 /// A page about accounts needs several queries to each shard, and connections close between them.
 #[test]
-fn connections_that_come_and_go_are_counted_once() {
+fn expensive_connections_that_come_and_go_are_counted_once() {
     const READINGS: usize = 150;
     for shards in [1, 2] {
         let server = start(Launch::trunkline(shards));

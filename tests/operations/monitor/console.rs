@@ -11,7 +11,7 @@ use std::fs;
 use std::path::Path;
 
 #[test]
-fn lists_and_metrics_reach_beyond_a_thousand_streams() {
+fn expensive_lists_and_metrics_reach_beyond_a_thousand_streams() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
     let fields = r#""storage":"memory","max_msgs":2,"discard":"new""#;

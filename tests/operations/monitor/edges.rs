@@ -380,7 +380,7 @@ fn a_leaf_node_that_does_not_read_counts_as_slow() {
 }
 
 #[test]
-fn long_lists_have_each_leaf_node_and_each_subscription_once() {
+fn expensive_long_lists_have_each_leaf_node_and_each_subscription_once() {
     const SUBSCRIPTIONS: usize = 3000;
     const NAME: &str = "\"} 1\n<b>\\";
     let (hub, port) = hub_alone("");

@@ -99,7 +99,7 @@ fn any_refusal_that_goes_on_is_a_trouble() {
 }
 
 #[test]
-fn a_consumer_that_refuses_all_pulls_says_so_and_an_abandoned_ephemeral_one_is_quiet() {
+fn expensive_a_consumer_that_refuses_all_pulls_says_so_and_an_abandoned_ephemeral_one_is_quiet() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
     client.add_stream("S", r#""subjects":["s"]"#);

@@ -39,7 +39,7 @@ fn requests_on_one_connection_are_answered_together() {
 }
 
 #[test]
-fn a_connection_without_progress_is_closed() {
+fn expensive_a_connection_without_progress_is_closed() {
     let certificates = Certificates::create();
     let server = monitored(&certificates);
     let mut many = join(server.address());

@@ -74,7 +74,7 @@ fn flood(server: &Server, config: &Arc<ClientConfig>, next: Next<'_>) -> io::Res
 }
 
 #[test]
-fn floods_of_frames_do_not_disturb_others() {
+fn expensive_floods_of_frames_do_not_disturb_others() {
     let certificates = Certificates::create();
     let config = certificates.client();
     let server = Launch::trunkline(2)

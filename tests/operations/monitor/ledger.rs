@@ -544,7 +544,7 @@ fn a_pull_through_a_singleton_export_is_a_trouble() {
 }
 
 #[test]
-fn unclaimed_jobs_and_unanswered_flow_control_are_troubles() {
+fn expensive_unclaimed_jobs_and_unanswered_flow_control_are_troubles() {
     let (server, mut client) = start();
     client.add_stream("JOBS", r#""subjects":["jobs.*"],"retention":"workqueue""#);
     client.add_consumer(

@@ -26,7 +26,7 @@ fn connect(server: &Server) -> TcpStream {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_closed() {
+fn expensive_a_client_that_does_not_read_is_closed() {
     let server = monitored();
     let mut many = join(server.address());
     let long = "x".repeat(500);
@@ -189,7 +189,7 @@ fn a_connection_can_be_used_again_or_closed_early() {
 }
 
 #[test]
-fn pages_are_answered_while_publishers_flood() {
+fn expensive_pages_are_answered_while_publishers_flood() {
     let server = monitored();
     let bystanders = Bystanders::start(server.address());
     let stop = std::sync::atomic::AtomicBool::new(false);
@@ -227,7 +227,7 @@ fn pages_are_answered_while_publishers_flood() {
 }
 
 #[test]
-fn too_many_watchers_are_refused() {
+fn expensive_too_many_watchers_are_refused() {
     let server = monitored();
     let bystanders = Bystanders::start(server.address());
     let mut watchers = Vec::new();

@@ -238,7 +238,7 @@ fn the_metrics_have_the_names_and_labels_of_the_exporter() {
 }
 
 #[test]
-fn lists_are_whole_beyond_one_answer_of_a_shard() {
+fn expensive_lists_are_whole_beyond_one_answer_of_a_shard() {
     const COUNT: usize = 300;
     let stan = StanServer::start(Launch::trunkline(2), "limits { max_channels: 0 }");
     let names: Vec<String> = (0..COUNT).map(|number| format!("n{number:03}")).collect();

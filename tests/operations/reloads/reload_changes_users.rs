@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-on_both_servers!(only_allowed_messages_arrive);
+on_both_servers!(expensive_only_allowed_messages_arrive);
 
 const RELOADS: usize = 100;
 const SEED: u64 = 41;
@@ -285,7 +285,7 @@ struct Play {
     said: Vec<Said>,
 }
 
-fn only_allowed_messages_arrive(launch: Launch) {
+fn expensive_only_allowed_messages_arrive(launch: Launch) {
     let mut rng = Rng::new(SEED);
     let rules = Rules::first(&mut rng);
     let launch = launch.config_line(&rules.config());

@@ -17,7 +17,7 @@ on_both_servers!(
     the_last_users_are_removed,
     accounts_come_and_go,
 );
-on_1_2_and_4_shards!(a_password_is_being_compared);
+on_1_2_and_4_shards!(expensive_a_password_is_being_compared);
 
 const COPIES: usize = 6;
 
@@ -271,7 +271,7 @@ fn accounts_come_and_go(launch: Launch) {
 }
 
 /// A reload changes the password during a comparison. The new password counts.
-fn a_password_is_being_compared(shards: u32) {
+fn expensive_a_password_is_being_compared(shards: u32) {
     let hash = |word: &str| bcrypt::hash(word, 11).expect("a hash");
     let block = |users: &[(&str, &str)]| {
         let users = users

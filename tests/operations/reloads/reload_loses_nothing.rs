@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-on_1_2_and_4_shards!(messages_go_on, many_signals_at_once);
+on_1_2_and_4_shards!(expensive_messages_go_on, many_signals_at_once);
 
 const RELOADS: usize = 40;
 const WRITERS: usize = 2;
@@ -68,7 +68,7 @@ fn is_refused(number: usize) -> bool {
     matches!(number % 8, 3 | 5 | 7)
 }
 
-fn messages_go_on(shards: u32) {
+fn expensive_messages_go_on(shards: u32) {
     let server = Launch::trunkline(shards).config_line(&config(0));
     let server = server.start().expect("the server starts");
     let address = server.address();

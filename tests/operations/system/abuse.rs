@@ -25,7 +25,7 @@ fn is_well(stage: &mut Stage, other: &mut RawClient) {
 }
 
 #[test]
-fn many_requests_at_once_are_all_answered() {
+fn expensive_many_requests_at_once_are_all_answered() {
     for shards in [1, 2, 4] {
         let mut stage = Stage::set(Launch::trunkline(shards));
         let mut other = stage.join("a2");
@@ -210,7 +210,7 @@ impl Flood {
 }
 
 #[test]
-fn a_flood_of_another_account_does_not_delay_operators() {
+fn expensive_a_flood_of_another_account_does_not_delay_operators() {
     for shards in [1, 2] {
         let mut stage = Stage::set(Launch::trunkline(shards).flags(["-m", "-1"]));
         let monitor = stage.server.monitor();

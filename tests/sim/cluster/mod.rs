@@ -80,7 +80,7 @@ fn faults_of_links_are_noticed() {
 }
 
 #[test]
-fn faults_of_leaf_nodes_and_gateways_are_noticed() {
+fn expensive_faults_of_leaf_nodes_and_gateways_are_noticed() {
     for (mutant, promise) in [
         (Mutant::OriginsAreWrong, Promise::Integrity),
         (Mutant::MarksAreLost, Promise::OneResponse),

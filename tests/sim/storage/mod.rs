@@ -129,7 +129,7 @@ fn every_workload_keeps_its_promises() {
 }
 
 #[test]
-fn a_cluster_that_rebalances_keeps_its_promises() {
+fn expensive_a_cluster_that_rebalances_keeps_its_promises() {
     const SEEDS: u64 = 16;
     let search = keeps_its_rules(SEEDS, |mut plan| {
         (plan.servers, plan.rounds, plan.weather) = (5, 2, plan::Weather::Breakdowns);

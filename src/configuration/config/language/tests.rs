@@ -457,7 +457,7 @@ fn a_fault_shows_its_line_and_no_secret() {
 }
 
 #[test]
-fn limits_hold() {
+fn expensive_limits_hold() {
     let deep = "a: ".to_owned() + &"[".repeat(DEPTH_MAX + 1);
     assert!(refused(&deep).contains("more than 100 deep"));
     let braces = "{".repeat(DEPTH_MAX + 1);

@@ -129,7 +129,7 @@ fn the_last_message_up_to_a_sequence_is_found_behind_a_long_gap() {
 }
 
 #[test]
-fn subjects_are_listed_by_page_and_one_list_after_the_other() {
+fn expensive_subjects_are_listed_by_page_and_one_list_after_the_other() {
     const SUBJECTS: usize = 100_003;
     let name = |number: usize| format!("a.{number:06}");
     let mut world = World::with_subjects(SUBJECTS, |number| name(number * 7919 % SUBJECTS));
@@ -168,7 +168,7 @@ fn a_purge_that_keeps_some_ends_although_many_messages_come_meanwhile() {
 }
 
 #[test]
-fn requests_are_refused_while_too_many_wait() {
+fn expensive_requests_are_refused_while_too_many_wait() {
     let mut world = World::with_subjects(10_000, |number| format!("a.{number}"));
     let long = json!({"subjects_filter": "a.*"}).to_string() + &" ".repeat(128 << 10);
     for _ in 0..100 {

@@ -295,7 +295,7 @@ fn shown(stream: &Stream, now: u64) -> String {
 }
 
 #[test]
-fn eviction_and_dropped_segments_change_no_answer() {
+fn expensive_eviction_and_dropped_segments_change_no_answer() {
     let configs = [
         "",
         r#","max_msgs_per_subject":70"#,

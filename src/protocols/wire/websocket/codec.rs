@@ -198,7 +198,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_survive(
+        fn expensive_messages_survive(
             parts in prop::collection::vec(prop::collection::vec(0..4_u8, 0..90_000), 0..4),
         ) {
             let mut codec = Codec::default();

@@ -123,7 +123,7 @@ list = changed;
 
 /// All accounts import from the same exporter.
 #[test]
-fn a_change_does_not_visit_the_other_accounts() {
+fn expensive_a_change_does_not_visit_the_other_accounts() {
     const MANY: usize = 100_000;
     let mut list = model::predefined();
     list.extend((2..MANY).map(|index| model::Account {

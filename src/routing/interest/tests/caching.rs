@@ -21,7 +21,7 @@ fn age(interest: &mut Interest) {
 }
 
 #[test]
-fn the_cache_stays_within_its_limit() {
+fn expensive_the_cache_stays_within_its_limit() {
     let mut interest = Interest::new(Arc::default(), 3);
     subscribe(&mut interest, 0, "load.>");
     for number in 0..CACHED_SUBJECTS_MAX + 1000 {
@@ -116,7 +116,7 @@ fn subjects_used_once_do_not_fill_the_cache() {
 }
 
 #[test]
-fn replies_leave_useful_answers_in_the_cache() {
+fn expensive_replies_leave_useful_answers_in_the_cache() {
     let mut interest = Interest::new(Arc::default(), 3);
     subscribe(&mut interest, 0, "_INBOX.abc.*");
     subscribe(&mut interest, 1, "orders.*");
@@ -144,7 +144,7 @@ fn replies_leave_useful_answers_in_the_cache() {
 
 /// This holds for any number of subjects, even if each is looked up only after all others.
 #[test]
-fn subjects_used_again_and_again_are_all_remembered() {
+fn expensive_subjects_used_again_and_again_are_all_remembered() {
     let mut interest = Interest::new(Arc::default(), 3);
     subscribe(&mut interest, 0, "hot.*");
     let hot = 100_000;

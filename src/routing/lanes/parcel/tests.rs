@@ -213,7 +213,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn at_all_limits_items_come_out_as_they_went_in(
+    fn expensive_at_all_limits_items_come_out_as_they_went_in(
         (pattern_len, queue_len) in (up_to(SUBJECT_BYTES_MAX), up_to(SUBJECT_BYTES_MAX)),
         (reply_len, lengths_len) in (up_to(SUBJECT_BYTES_MAX), up_to(SUBJECT_BYTES_MAX)),
         tail_len in up_to(1 << 20),

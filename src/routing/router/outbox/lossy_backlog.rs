@@ -347,7 +347,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
         #[test]
-        fn a_message_comes_or_is_counted_and_the_last_ones_come(
+        fn expensive_a_message_comes_or_is_counted_and_the_last_ones_come(
             keeps_last: bool,
             steps in prop::collection::vec((0usize..400, 0usize..4), 1..20),
         ) {

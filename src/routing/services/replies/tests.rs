@@ -209,7 +209,7 @@ fn an_account_at_its_limit_takes_nothing_from_others() {
 }
 
 #[test]
-fn all_accounts_together_are_bounded_and_memory_comes_back() {
+fn expensive_all_accounts_together_are_bounded_and_memory_comes_back() {
     let mut replies = Replies::new(Secrets::from_seed(3));
     let long = "r".repeat(60_000);
     let each = RESPONSE_BYTES + long.len();

@@ -182,7 +182,7 @@ fn other_keys_come_behind_5000_messages_of_a_stuck_one() {
 }
 
 #[test]
-fn other_keys_come_behind_a_million_messages_of_a_stuck_one() {
+fn expensive_other_keys_come_behind_a_million_messages_of_a_stuck_one() {
     other_keys_come_behind(1_000_000);
 }
 

@@ -282,7 +282,7 @@ fn the_wal_gives_back_what_a_power_cut_takes_from_segments() {
 
 /// `POWER_CUTS=200` runs more of them.
 #[test]
-fn power_cuts_among_retirements_erasures_and_removals_lose_nothing() {
+fn expensive_power_cuts_among_retirements_erasures_and_removals_lose_nothing() {
     let cuts = std::env::var("POWER_CUTS").map_or(3, |cuts| cuts.parse().expect("a number"));
     for (seed, lines) in (0..cuts)
         .step_by(3)

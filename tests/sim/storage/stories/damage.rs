@@ -25,17 +25,17 @@ fn damage_of_one_server_at_a_time_loses_nothing() {
 }
 
 #[test]
-fn wrong_bits_in_different_messages_of_all_servers_lose_nothing() {
+fn expensive_wrong_bits_in_different_messages_of_all_servers_lose_nothing() {
     keeps_its_rules(each_server_has_a_wrong_bit);
 }
 
 #[test]
-fn a_different_lost_block_on_each_server_loses_nothing() {
+fn expensive_a_different_lost_block_on_each_server_loses_nothing() {
     keeps_its_rules(each_server_loses_a_block);
 }
 
 #[test]
-fn damage_of_all_servers_costs_only_listed_messages() {
+fn expensive_damage_of_all_servers_costs_only_listed_messages() {
     let focus = |plan| Plan {
         continues_without_majority: true,
         ..three_servers(plan)

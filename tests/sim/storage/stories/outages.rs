@@ -14,7 +14,7 @@ use std::time::Duration;
 use trunkline::base::clock::Now;
 
 #[test]
-fn long_outages_during_moves_lose_nothing() {
+fn expensive_long_outages_during_moves_lose_nothing() {
     keeps_its_rules_in((8, 5), |_| {}, outages);
 }
 

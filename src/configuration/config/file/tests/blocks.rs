@@ -590,7 +590,7 @@ fn an_account_keeps_its_number() {
 }
 
 #[test]
-fn the_number_of_accounts_is_limited() {
+fn expensive_the_number_of_accounts_is_limited() {
     let names = |count: usize| {
         let names: Vec<String> = (0..count).map(|number| format!("a{number}")).collect();
         format!("accounts: [{}]", names.join(","))
@@ -605,7 +605,7 @@ fn the_number_of_accounts_is_limited() {
 /// Gives every field of every block a value of each type. The parsers must accept or reject it
 /// without panicking.
 #[test]
-fn every_part_of_a_block_is_read() {
+fn expensive_every_part_of_a_block_is_read() {
     for row in rows().filter(|row| matches!(row.kind, OptionKind::Part(_) | OptionKind::Block(..)))
     {
         for key in row.keys {

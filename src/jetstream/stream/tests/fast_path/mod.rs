@@ -277,7 +277,7 @@ fn compare(case: (&str, u64), seed: u64) -> [usize; 2] {
 }
 
 #[test]
-fn runs_change_no_answer_and_no_delivery() {
+fn expensive_runs_change_no_answer_and_no_delivery() {
     for case in CASES {
         let mut messages = 0;
         let mut followers = 0;

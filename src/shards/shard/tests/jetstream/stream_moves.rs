@@ -83,7 +83,7 @@ impl World {
 }
 
 #[test]
-fn each_message_is_stored_once_and_in_order_while_its_stream_moves() {
+fn expensive_each_message_is_stored_once_and_in_order_while_its_stream_moves() {
     for seed in 0..20 {
         let mut rng = Rng::from_seed(seed);
         let count = 2 + rng.below(3);
