@@ -22,10 +22,10 @@ work=$PWD/target/perf
 mkdir -p "$work"
 
 release=${CARGO_TARGET_DIR:-target}/release
-old_binary=$(scripts/build-commit "$old")
+old_binary=$(scripts/ci/build-commit "$old")
 cargo build --quiet --release --locked --bin trunkline --bin trunkline-bench
 new_binary=$release/trunkline
-[ "$new" = . ] || new_binary=$(scripts/build-commit "$new")
+[ "$new" = . ] || new_binary=$(scripts/ci/build-commit "$new")
 
 result=$work/commits.json
 rm -f "$result"

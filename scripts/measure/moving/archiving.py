@@ -62,7 +62,7 @@ def seaweed(options: argparse.Namespace) -> Iterator[Bucket]:
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         del os.environ[name]
     os.environ.update(AWS_ACCESS_KEY_ID="bench", AWS_SECRET_ACCESS_KEY="bench-secret")
-    script, port = Path(__file__).parents[2] / "s3-server", free_port()
+    script, port = Path(__file__).parents[2] / "ci/s3-server", free_port()
     run(script)
     with (
         scratch() as folder,

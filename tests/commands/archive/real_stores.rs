@@ -8,7 +8,7 @@ use std::fs;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/s3-server");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/ci/s3-server");
 /// Garage takes only logins of this form.
 const LOGIN: &str = "GK0123456789abcdef01234567";
 const PASSWORD: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
