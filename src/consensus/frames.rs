@@ -264,7 +264,7 @@ impl Frame {
         let kind = rest.byte()?;
         let [group, peer, from, to] = rest.numbers()?;
         let body = match kind {
-            QUIESCE => Body::Quiesce(message(MessageType::MsgHeartbeat, [from, to], rest, keep)?),
+            QUIESCE => Body::Quiesce(message(MessageType::MsgHeartbeat, from, to, rest, keep)?),
             JOIN => Body::Join {
                 is_empty: rest.number() == Some(1),
             },
@@ -326,7 +326,8 @@ impl Frame {
             }
             kind => Body::Raft(message(
                 *MESSAGES.get(usize::from(kind))?,
-                [from, to],
+                from,
+                to,
                 rest,
                 keep,
             )?),
@@ -391,7 +392,8 @@ impl RepairStep {
 
 fn message(
     msg_type: MessageType,
-    [from, to]: [u64; 2],
+    from: u64,
+    to: u64,
     mut rest: &[u8],
     keep: impl Fn(&[u8]) -> Bytes,
 ) -> Option<Message> {

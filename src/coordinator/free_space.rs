@@ -138,7 +138,7 @@ impl FreeSpaceReports {
         for (peer, room) in rooms.all() {
             room.is_down.store(!known_peers.is_up(peer), Relaxed);
             if let Some((report, covered)) = self.heard.get(&peer) {
-                self.set_ceilings((peer, room), report, *covered, known_peers);
+                self.set_ceilings(peer, room, report, *covered, known_peers);
             }
         }
         let mut is_news = false;
@@ -180,7 +180,8 @@ impl FreeSpaceReports {
 
     fn set_ceilings(
         &self,
-        (peer, room): (Peer, &PeerFreeSpace),
+        peer: Peer,
+        room: &PeerFreeSpace,
         report: &FreeSpaceReport,
         covered: [i64; 2],
         known_peers: &Peers,

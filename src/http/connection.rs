@@ -168,7 +168,7 @@ async fn serve_http(
             let request = Request::from_parts(head, ());
             let mut response = match (client.console(), &client.policy.websocket) {
                 (Some(own), Some(login)) => {
-                    console::answer(request, &client, (&own, login), asking).await
+                    console::answer(request, &client, &own, login, asking).await
                 }
                 (None, Some(policy)) => {
                     let response = websocket::answer(request, &client, policy, asking).await;

@@ -23,7 +23,8 @@ const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resour
 pub(super) async fn answer(
     request: Request<()>,
     client: &HttpClient,
-    (console, login): (&Console, &Arc<Policy>),
+    console: &Console,
+    login: &Arc<Policy>,
     asking: RequestGuard,
 ) -> Response<HttpBody<Option<ResponseGuard>>> {
     let outgoing = &client.outgoing;

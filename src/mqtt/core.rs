@@ -164,7 +164,8 @@ impl Core {
         let from = self.partition.index.into();
         let part_bytes = io.payload_max.min(SIBLING_PART_BYTES_MAX);
         self.output.send_parts(
-            (from, &siblings_subject(index)),
+            from,
+            &siblings_subject(index),
             &packed(message),
             part_bytes,
             io,

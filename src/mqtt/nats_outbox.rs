@@ -81,7 +81,8 @@ impl Output {
 
     pub(crate) fn send_parts(
         &mut self,
-        (from, subject): (u64, &str),
+        from: u64,
+        subject: &str,
         message: &[u8],
         part_bytes: usize,
         io: &Io<'_>,

@@ -172,7 +172,8 @@ impl Wills {
     pub(crate) fn take_local_will(
         &mut self,
         core: &mut Core,
-        (token, id): (u64, &[u8]),
+        token: u64,
+        id: &[u8],
         will: Content<'_>,
         io: &mut Io<'_>,
     ) {

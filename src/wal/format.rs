@@ -237,7 +237,8 @@ impl Batch {
 
     pub(crate) fn entries<'a>(
         &mut self,
-        (stream, member): (u64, u64),
+        stream: u64,
+        member: u64,
         after: (u64, u64),
         entries: impl ExactSizeIterator<Item = (u64, &'a [u8])>,
     ) {
@@ -253,7 +254,7 @@ impl Batch {
     pub(crate) fn state(&mut self, stream: u64, stamp: u64, state: &State, last: (u64, u64)) {
         // Release 0.5 skips this record, and treats the member as `Unflushed`.
         if state.suspicion == Suspicion::Torn {
-            self.entries((stream, TORN_MEMBER), (0, 0), std::iter::empty());
+            self.entries(stream, TORN_MEMBER, (0, 0), std::iter::empty());
         }
         let kind = match state.suspicion {
             Suspicion::None => STATE,

@@ -79,7 +79,8 @@ impl MemberLog {
     pub(crate) fn write_early(
         &self,
         stream: u64,
-        (after, entries): (u64, &[Entry]),
+        after: u64,
+        entries: &[Entry],
         early: &mut EarlyLog,
         now: Now,
     ) -> Option<u64> {
@@ -88,7 +89,7 @@ impl MemberLog {
         let bytes = entries.iter().map(|it| ENTRY_BYTES_MAX + it.data.len());
         let batch = early.batch_for(stream, bytes.sum(), now)?;
         let entries = entries.iter().map(|it| (it.term, &it.data[..]));
-        batch.entries((stream, self.state.member), last, entries);
+        batch.entries(stream, self.state.member, last, entries);
         Some(batch.number)
     }
 
@@ -206,7 +207,7 @@ impl MemberLog {
         if taken > 0 {
             let entries = self.entries.range(from..from + taken);
             let entries = entries.map(|held| (held.entry.term, &held.entry.data[..]));
-            batch.entries((stream, self.state.member), self.before(from), entries);
+            batch.entries(stream, self.state.member, self.before(from), entries);
         }
         (taken, (bytes - taken * ENTRY_BYTES_MAX) as u64)
     }

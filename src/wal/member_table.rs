@@ -237,7 +237,7 @@ impl<O: Copy> MemberTable<O> {
                 if let Some(early) =
                     early.filter(|_| is_early && slot.log.has_term_and_vote_of(&state))
                 {
-                    early_batch = slot.log.write_early(stream, (after, &entries), early, now);
+                    early_batch = slot.log.write_early(stream, after, &entries, early, now);
                 }
                 slot.log.append(state, after, entries);
             }

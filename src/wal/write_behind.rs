@@ -175,7 +175,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
     /// Returns whether the operation affects the WAL.
     pub(crate) fn submit(
         &mut self,
-        (owner, order): (O, FileOp),
+        owner: O,
+        order: FileOp,
         deferral: Deferral,
         mut early: Option<&mut EarlyLog>,
         view: &WalView,
@@ -334,7 +335,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
 
     pub(crate) fn leave(
         &mut self,
-        (owner, stream): (O, u64),
+        owner: O,
+        stream: u64,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) -> bool {

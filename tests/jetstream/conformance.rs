@@ -81,7 +81,7 @@ fn play(text: &str, launch: Launch) -> Vec<String> {
             let may_lag = is_a_look(step) && (!is_trunkline || !step.wait.is_zero());
             let mut difference = None;
             wait_until(LAG_MAX * u32::from(may_lag), || {
-                difference = take(step, (user, &mut *client), &mut last);
+                difference = take(step, user, &mut *client, &mut last);
                 difference.is_none()
             });
             differences.extend(difference);
@@ -120,7 +120,7 @@ fn join(server: &Server, user: &str) -> RawClient {
 
 /// Sends one message. Returns the difference, if the answers are others. `last` is the reply
 /// subject of the last message from a consumer.
-fn take(step: &Step, (user, client): (&str, &mut RawClient), last: &mut String) -> Option<String> {
+fn take(step: &Step, user: &str, client: &mut RawClient, last: &mut String) -> Option<String> {
     let reply = match &*step.reply {
         "" => String::new(),
         reply => match reply.strip_prefix("reply.") {

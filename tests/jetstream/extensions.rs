@@ -49,7 +49,7 @@ fn assert_none(client: &mut ApiClient) {
     assert!(got.is_empty(), "{got:?}");
 }
 
-fn await_state(client: &mut ApiClient, [messages, first]: [u64; 2]) {
+fn await_state(client: &mut ApiClient, messages: u64, first: u64) {
     eventually("the stream has these messages", || {
         let state = client.state("S");
         require(
@@ -250,7 +250,7 @@ fn an_update_gets_the_ttl_of_its_key() {
     }
     client.send("s.k", "", &["Nats-TTL: 3s"], b"");
     client.store("s.k", b"");
-    await_state(&mut client, [0, 9]);
+    await_state(&mut client, 0, 9);
 }
 
 #[test]
@@ -260,13 +260,13 @@ fn max_age_spares_the_last_message_of_each_subject() {
     for subject in ["s.a", "s.a", "s.b", "s.b"] {
         client.store(subject, b"");
     }
-    await_state(&mut client, [2, 2]);
+    await_state(&mut client, 2, 2);
     let mut client = restart(&mut node);
-    await_state(&mut client, [2, 2]);
+    await_state(&mut client, 2, 2);
     client.store("s.a", b"");
-    await_state(&mut client, [2, 4]);
+    await_state(&mut client, 2, 4);
     client.must("STREAM.UPDATE.S", &stream(with("false")));
-    await_state(&mut client, [0, 6]);
+    await_state(&mut client, 0, 6);
 }
 
 #[test]

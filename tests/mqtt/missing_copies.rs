@@ -47,14 +47,14 @@ fn hub_and_leaf(accounts: &str, link: &str, more: &str) -> [Node; 2] {
 }
 
 /// The leaf node logs in as the user `link`, and the subscribers on the hub as `user`.
-fn check_upwards(accounts: &str, (link, more): (&str, &str), user: &str) {
+fn check_upwards(accounts: &str, link: &str, more: &str, user: &str) {
     let [hub, leaf] = hub_and_leaf(accounts, link, more);
     let all = subscribers(&hub, Some(user));
     assert!(settle_clients(leaf.client(), hub.client_of(user)));
     check_each_once(&leaf, all);
 }
 
-fn check_downwards(accounts: &str, (link, more): (&str, &str)) {
+fn check_downwards(accounts: &str, link: &str, more: &str) {
     let [hub, leaf] = hub_and_leaf(accounts, link, more);
     let all = subscribers(&leaf, None);
     assert!(settle_clients(hub.client_of("a"), leaf.client()));
@@ -63,8 +63,8 @@ fn check_downwards(accounts: &str, (link, more): (&str, &str)) {
 
 #[test]
 fn a_stream_import_may_be_on_either_side_of_the_link() {
-    check_upwards(ACCOUNTS, ("a", ""), "b");
-    check_downwards(ACCOUNTS, ("b", ""));
+    check_upwards(ACCOUNTS, "a", "", "b");
+    check_downwards(ACCOUNTS, "b", "");
 }
 
 #[test]
@@ -77,8 +77,8 @@ fn an_import_that_includes_the_copies_brings_each_message_once() {
                     { stream: { account: A, subject: "$MQTT.msgs.>" } }] }
     }
     "#;
-    check_upwards(accounts, ("a", ""), "b");
-    check_downwards(accounts, ("b", ""));
+    check_upwards(accounts, "a", "", "b");
+    check_downwards(accounts, "b", "");
 }
 
 #[test]
@@ -91,15 +91,15 @@ fn a_service_import_brings_each_message_once() {
           exports: [{ service: "sensors.>" }, { service: "settle.>" }] }
     }
     "#;
-    check_upwards(accounts, ("a", ""), "b");
+    check_upwards(accounts, "a", "", "b");
 }
 
 #[test]
 fn the_permissions_of_either_side_may_forbid_the_copies() {
-    check_upwards(ACCOUNTS, ("narrow", ""), "a");
-    check_downwards(ACCOUNTS, ("narrow", ""));
-    check_upwards(ACCOUNTS, ("a", r#"deny_exports: ["$MQTT.>"]"#), "a");
-    check_downwards(ACCOUNTS, ("a", r#"deny_imports: ["$MQTT.>"]"#));
+    check_upwards(ACCOUNTS, "narrow", "", "a");
+    check_downwards(ACCOUNTS, "narrow", "");
+    check_upwards(ACCOUNTS, "a", r#"deny_exports: ["$MQTT.>"]"#, "a");
+    check_downwards(ACCOUNTS, "a", r#"deny_imports: ["$MQTT.>"]"#);
 }
 
 #[test]

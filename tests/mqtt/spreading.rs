@@ -65,7 +65,8 @@ fn await_spread(node: &Node, index: u8) {
         "$MQTT_keeper"
     };
     eventually("the account is spread", || {
-        let [old, new] = [has(before, "t.1"), has(&stream, "t.1")];
+        let old = has(before, "t.1");
+        let new = has(&stream, "t.1");
         require(
             old["error"]["err_code"] == 10_037 && new["message"].is_object(),
             format!("{old} {new}"),

@@ -143,7 +143,8 @@ fn no_more_messages_are_in_flight_than_the_receive_maximum() {
         ["1", "2", "3"]
             .iter()
             .for_each(|payload| publisher.publish(QOS_1, "a", payload));
-        let [first, _] = [device.peek(), device.peek()];
+        let first = device.peek();
+        let _ = device.peek();
         device.unsubscribe("none");
         device.send(PUBACK, &first.id.to_be_bytes());
         assert_eq!(device.peek().payload, "3");

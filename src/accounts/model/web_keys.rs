@@ -124,7 +124,8 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
     };
     let (family, public): (&[&str], _) = match (kind, curve) {
         ("RSA", _) => {
-            let [n, e] = [unpadded("n")?, unpadded("e")?];
+            let n = unpadded("n")?;
+            let e = unpadded("e")?;
             if !RSA_BITS.contains(&(n.len() * 8)) {
                 return Err(format!(
                     "has {} bits, and RSA needs 2048 to 8192",

@@ -66,7 +66,7 @@ pub(super) fn export(views: &Views, at: u64, wanted: &str, to: &Path) -> Result<
     } else {
         let lost = write_snapshot(&mut reader, one.number, &point, &stream, to)?;
         let messages = point.inventory.alive.len() - lost;
-        plan::show_reached(one, &point, stream.consumers.len(), (messages, lost));
+        plan::show_reached(one, &point, stream.consumers.len(), messages, lost);
         show_line(format_args!(
             "A server without this stream loads it with: nats backup restore stream {}",
             to.display()

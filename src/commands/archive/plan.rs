@@ -267,7 +267,8 @@ pub(super) fn show_reached(
     one: &mut StreamFinding,
     point: &Point,
     consumers: usize,
-    (messages, lost): (u64, u64),
+    messages: u64,
+    lost: u64,
 ) {
     let loss = (lost > 0).then(|| format!(". {lost} MESSAGES ARE LOST"));
     show_line(format_args!(

@@ -60,7 +60,7 @@ pub(super) fn restore(
     let staging = Staging::create(to)?;
     let downloads = Arc::new(Downloads::open(to)?);
     views.best.cache = Some(Arc::clone(&downloads) as _);
-    let written = write_store(&views, arguments, (&staging, to), keys);
+    let written = write_store(&views, arguments, &staging, to, keys);
     let is_whole = written.map_err(|why| match downloads.kept() {
         Some(path) => format!(
             "{why}. No store was written. The same command goes on with the downloads in {}",
@@ -82,7 +82,8 @@ pub(super) fn restore(
 fn write_store(
     views: &Views,
     arguments: &Arguments,
-    (staging, to): (&Staging, &Path),
+    staging: &Staging,
+    to: &Path,
     keys: &StoreKeys,
 ) -> Result<bool, String> {
     let deployment = &views.best;
@@ -278,7 +279,7 @@ impl Restorer<'_> {
                 save_for_adoption(log);
             })
             .map_err(text)?;
-        plan::show_reached(one, &point, stream.consumers.len(), (messages, lost));
+        plan::show_reached(one, &point, stream.consumers.len(), messages, lost);
         Ok(())
     }
 }

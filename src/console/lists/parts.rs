@@ -311,7 +311,7 @@ async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusa
             if let Some(info) = info {
                 detail["ledger"] = json!(info.ledger);
                 detail["in_flight"] =
-                    json!(scan.in_flight(shard, account, [stream, consumer]).await?);
+                    json!(scan.in_flight(shard, account, stream, consumer).await?);
             }
             detail
         }
@@ -327,7 +327,8 @@ async fn connections(
     let (total, first) = connz::first(
         context,
         query,
-        (wanted.sort, wanted.is_reversed),
+        wanted.sort,
+        wanted.is_reversed,
         wanted.end(),
         (wanted.list == List::ClientsOfConsumer).then(|| Inboxes::of_consumer(inboxes(query))),
     )

@@ -55,7 +55,8 @@ fn table_bytes(length: u32) -> u32 {
 fn read_frame_offsets(
     file: &LogFile<impl Stored>,
     length: u32,
-    [first, last]: [u32; 2],
+    first: u32,
+    last: u32,
 ) -> io::Result<Vec<u32>> {
     let read = |table: u32| -> io::Result<Vec<u32>> {
         let bytes = file.decrypted(table + 4 * first, 4 * (last - first + 2))?;
@@ -100,7 +101,7 @@ pub(super) fn read(
     }
     let first = offset / FRAME_BYTES;
     let last = (end - 1) / FRAME_BYTES;
-    let places = read_frame_offsets(file, length, [first, last])?;
+    let places = read_frame_offsets(file, length, first, last)?;
     let from = first * FRAME_BYTES;
     let mut content = vec![0; ((last + 1).saturating_mul(FRAME_BYTES).min(length) - from) as usize];
     for (frame, place) in content

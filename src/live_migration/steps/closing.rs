@@ -421,7 +421,7 @@ impl<'a> Closing<'a> {
         if proof != Proof::Equal || !is_whole || configs::takes_publishes(later) {
             return Err(Failure::transient("the stream keeps changing"));
         }
-        let positions = origins::positions(self.own, (&earlier, later), sightings, &ends);
+        let positions = origins::positions(self.own, &earlier, later, sightings, &ends);
         let positions = positions.map_err(|origin| {
             let text = origins::unknown_position(self.own, later.name(), origin);
             if round.began.elapsed() < POSITION_MAX {

@@ -125,7 +125,7 @@ async fn close_and_open<'a>(
                 "this run is undone, but the streams that have moved before serve on the new \
                      side; run --cut-over again"
             };
-            return Err(undo(&hold, &streams, is_alone, (failure, undone), report).await);
+            return Err(undo(&hold, &streams, is_alone, failure, undone, report).await);
         }
     };
     let mut opening = flows.opening;
@@ -292,7 +292,8 @@ async fn undo(
     hold: &CutOverLock<'_>,
     streams: &[Closing<'_>],
     is_alone: bool,
-    (failure, undone): (Failure, &str),
+    failure: Failure,
+    undone: &str,
     report: &Report,
 ) -> Failure {
     let decide = async {

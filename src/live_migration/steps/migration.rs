@@ -43,7 +43,8 @@ pub(super) struct Interruption(Arc<AtomicBool>);
 impl Migration {
     pub(super) fn new(
         sides: Sides,
-        (choices, selection): (Rc<MigrationOptions>, Selection),
+        choices: Rc<MigrationOptions>,
+        selection: Selection,
         report: Report,
         moving: Rc<Moving>,
     ) -> Migration {

@@ -105,7 +105,8 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
         };
         Migration::new(
             sides,
-            (Rc::clone(&choices), selection),
+            Rc::clone(&choices),
+            selection,
             report,
             Rc::clone(&moving),
         )

@@ -113,7 +113,8 @@ pub(super) fn unknown_position(own: &Migration, stream: &str, origin: &str) -> S
 /// The name of an origin whose source position is not known yet.
 pub(super) fn positions<'a>(
     own: &Migration,
-    (earlier, later): (&StreamInfo, &'a StreamInfo),
+    earlier: &StreamInfo,
+    later: &'a StreamInfo,
     sightings: &Provenance,
     ends: &Ends,
 ) -> Result<Vec<(String, u64)>, &'a str> {

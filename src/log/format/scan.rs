@@ -71,7 +71,7 @@ pub(crate) fn salt_at_end(data: &[u8]) -> Option<Salt> {
 impl Scan {
     /// Scans a file of `bytes` bytes for records from `start` on, reading from offset `from`.
     /// `known` is the segment's length, if another file records it.
-    pub(crate) fn new([from, start, bytes]: [u32; 3], salt: Salt, known: Option<u32>) -> Scan {
+    pub(crate) fn new(from: u32, start: u32, bytes: u32, salt: Salt, known: Option<u32>) -> Scan {
         Scan {
             data: Vec::new(),
             skipped: from as usize,

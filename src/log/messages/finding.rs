@@ -71,7 +71,8 @@ impl Messages {
     /// up.
     fn ask(
         &self,
-        (segment, summary): (&Segment, &Summary),
+        segment: &Segment,
+        summary: &Summary,
         question: SummaryQuery,
         matches: &mut Matches<'_>,
     ) -> Result<Option<Side>, Waiting> {
@@ -153,7 +154,7 @@ impl Messages {
         let mut matches = Matches::new(&self.subjects, filter, &self.meter);
         for (passed, segment) in self.segments_from(from).enumerate() {
             if let Some(summary) = segment.evicted() {
-                let side = self.ask((segment, summary), SummaryQuery::Next(from), &mut matches);
+                let side = self.ask(segment, summary, SummaryQuery::Next(from), &mut matches);
                 match side.map(|side| side.map(|it| it.nearest)) {
                     Ok(Some(Some(sequence))) => return Found::Message(sequence),
                     Ok(Some(None)) => continue,
@@ -214,11 +215,7 @@ impl Messages {
                 continue;
             };
             if let Some(summary) = segment.evicted() {
-                match self.ask(
-                    (segment, summary),
-                    SummaryQuery::Before(start),
-                    &mut matches,
-                ) {
+                match self.ask(segment, summary, SummaryQuery::Before(start), &mut matches) {
                     Ok(Some(side)) if side.count < *count => {
                         *before = first;
                         *count -= side.count;
@@ -268,7 +265,7 @@ impl Messages {
             count.next = from.max(segment.base);
             if let Some(summary) = segment.evicted() {
                 if let Some(side) = self
-                    .ask((segment, summary), SummaryQuery::From(from), &mut matches)
+                    .ask(segment, summary, SummaryQuery::From(from), &mut matches)
                     .ok()?
                 {
                     count.found += side.count;

@@ -19,7 +19,8 @@ fn expected(model: &Model, from: Sequence, pattern: &str) -> Vec<Message> {
 /// Reads to the end like a consumer, `count` messages per turn. Returns how often it had to wait.
 fn replay(
     run: &mut Run,
-    (mut from, count): (Sequence, usize),
+    mut from: Sequence,
+    count: usize,
     filter: &Filter,
     mut each: impl FnMut(Message),
 ) -> usize {
@@ -89,7 +90,7 @@ fn a_cursor_in_files_gives_all_that_match_in_runs_of_any_length() {
             let from = run.rng.next_u64() % (run.model.last + 2);
             let count = 1 + run.rng.below(20) as usize;
             let mut given = Vec::new();
-            replay(&mut run, (from, count), &model::filter(pattern), |it| {
+            replay(&mut run, from, count, &model::filter(pattern), |it| {
                 given.push(it)
             });
             assert_eq!(given, expected(&run.model, from, pattern), "seed {seed}");
@@ -114,7 +115,7 @@ fn a_long_replay_seldom_waits_and_keeps_little() {
     run.cache_bytes_max = u64::MAX;
     run.log.cache().set_room(u64::MAX);
     let mut last = 0;
-    let waits = replay(&mut run, (1, 20), &Filter::all(), |it| {
+    let waits = replay(&mut run, 1, 20, &Filter::all(), |it| {
         assert_eq!((it.sequence, &it.payload), (last + 1, &message.payload));
         last += 1;
     });

@@ -89,7 +89,8 @@ impl Export {
     /// nats-server's JetStream domain, or empty. `now` is the wall-clock time in nanoseconds.
     pub(super) fn new(
         part: Part,
-        (layout, logs): (Layout, &[(&Log, &PortableStream)]),
+        layout: Layout,
+        logs: &[(&Log, &PortableStream)],
         domain: &str,
         now: u64,
     ) -> Self {
@@ -216,8 +217,11 @@ impl Export {
     /// Any error from `each`.
     pub(super) fn take<E>(
         &mut self,
-        (place, index, log): (usize, u8, &Log),
-        (own_sequence, message): (Sequence, &NewMessage<'_>),
+        place: usize,
+        index: u8,
+        log: &Log,
+        own_sequence: Sequence,
+        message: &NewMessage<'_>,
         each: &mut Each<'_, E>,
     ) -> Result<(), E> {
         let name = message.subject.as_bytes();

@@ -144,8 +144,10 @@ impl Import {
     /// Any error from `each`.
     pub(super) fn take<E>(
         &mut self,
-        (part, stream): (Part, &PortableStream),
-        (sequence, message): (Sequence, &NewMessage<'_>),
+        part: Part,
+        stream: &PortableStream,
+        sequence: Sequence,
+        message: &NewMessage<'_>,
         each: &mut dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let subject = message.subject.as_bytes();

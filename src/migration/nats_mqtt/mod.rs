@@ -133,7 +133,7 @@ impl Reader for Joined<'_> {
             import.begin(part, &stream);
             of_part(part, findings, |findings| {
                 reader.read(findings, &mut |sequence, message| {
-                    import.take((part, &stream), (sequence, message), each)
+                    import.take(part, &stream, sequence, message, each)
                 })
             })?;
             import.end(reader.stream().last);
@@ -174,7 +174,8 @@ impl<'a> Split<'a> {
         let logs = session_stores.iter().map(|(_, it)| (it.log(), it.stream()));
         let export = Export::new(
             part,
-            (layout, &logs.collect::<Vec<_>>()),
+            layout,
+            &logs.collect::<Vec<_>>(),
             &transfer.domain,
             now(),
         );
@@ -195,7 +196,7 @@ impl Reader for Split<'_> {
         if export.needs_messages() {
             for (place, (index, store)) in self.session_stores.iter().enumerate() {
                 store.read_all(findings, &mut |sequence, message| {
-                    export.take((place, *index, store.log()), (sequence, message), each)
+                    export.take(place, *index, store.log(), sequence, message, each)
                 })?;
             }
         }

@@ -17,7 +17,8 @@ impl Scan<'_> {
         &self,
         shard: ShardId,
         account: AccountId,
-        [stream, consumer]: [&str; 2],
+        stream: &str,
+        consumer: &str,
     ) -> Result<InFlight, Refusal> {
         let query = SurveyQuery::InFlight {
             account,

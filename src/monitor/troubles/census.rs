@@ -292,14 +292,8 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
             .flatten()
             .filter_map(|one| dead_letter_subject(&one.config));
         let subjects = here.chain(redirect).collect();
-        let mut letters = letters::count(
-            &scan,
-            (id, account),
-            subjects,
-            (&found, &counted),
-            &consumers,
-        )
-        .await?;
+        let mut letters =
+            letters::count(&scan, id, account, subjects, &found, &counted, &consumers).await?;
         let first_rows = (census.streams.len(), census.consumers.len());
         for info in counted {
             let name = &info.config.name;

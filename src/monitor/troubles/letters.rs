@@ -29,9 +29,11 @@ pub struct Letters {
 /// The dead letters on `subjects` in an account's `counted` streams, keyed by stream.
 pub(super) async fn count(
     scan: &Scan<'_>,
-    (id, account): (AccountId, &str),
+    id: AccountId,
+    account: &str,
     subjects: BTreeSet<&str>,
-    (found, counted): (&StreamsOfAccount, &[&StreamInfo]),
+    found: &StreamsOfAccount,
+    counted: &[&StreamInfo],
     consumers: &BTreeMap<String, Vec<ConsumerInfo>>,
 ) -> Result<BTreeMap<String, Vec<Letters>>, Refusal> {
     let mut all: BTreeMap<String, Vec<Letters>> = BTreeMap::new();

@@ -160,14 +160,14 @@ impl Trouble {
 
     /// The alert's identity, which is the same whichever server reports it.
     pub fn key(&self) -> String {
-        key_of([
+        key_of(
             &self.account,
             &self.stream,
             &self.consumer,
             &self.about,
             self.kind,
             &self.failure,
-        ])
+        )
     }
 
     /// A key shared by a ledger's alert and the failure alert for the same loss.
@@ -181,7 +181,14 @@ impl Trouble {
     }
 }
 
-pub(super) fn key_of([account, stream, consumer, about, kind, failure]: [&str; 6]) -> String {
+pub(super) fn key_of(
+    account: &str,
+    stream: &str,
+    consumer: &str,
+    about: &str,
+    kind: &str,
+    failure: &str,
+) -> String {
     let key = format!("{account} {stream} {consumer} {about} {kind} {failure}");
     key.trim_end().to_owned()
 }

@@ -41,14 +41,14 @@ pub struct SilenceRequest {
 impl SilenceRequest {
     /// The [`Trouble::key`] of the targeted alert.
     pub fn key(&self) -> String {
-        key_of([
+        key_of(
             &self.account,
             &self.stream,
             &self.consumer,
             &self.about,
             &self.kind,
             &self.failure,
-        ])
+        )
     }
 }
 

@@ -16,7 +16,8 @@ impl Connections {
     pub(crate) fn leave(
         &mut self,
         core: &mut Core,
-        (token, id): (u64, &[u8]),
+        token: u64,
+        id: &[u8],
         expiry_seconds: u32,
         will: Option<Will<'_>>,
         io: &mut Io<'_>,

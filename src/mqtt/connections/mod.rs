@@ -122,7 +122,7 @@ impl Connections {
             if how == Arrival::New
                 && self
                     .takeovers
-                    .defer(core, key, agent, (&claim, join), io.time.now)
+                    .defer(core, key, agent, &claim, join, io.time.now)
             {
                 return;
             } else if is_late {

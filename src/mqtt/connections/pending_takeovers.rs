@@ -67,7 +67,8 @@ impl Takeovers {
         core: &mut Core,
         key: Key,
         agent: u64,
-        (claim, join): (&Claim<'_>, Option<&Join<'_>>),
+        claim: &Claim<'_>,
+        join: Option<&Join<'_>>,
         now: Now,
     ) -> bool {
         let session = &core.sessions[key];

@@ -51,7 +51,8 @@ impl Session {
         &self,
         from: &Session,
         message: &Loaded<'_>,
-        (store_id, sequence): (u64, Sequence),
+        store_id: u64,
+        sequence: Sequence,
     ) -> Vec<Subscribed> {
         let Some(durable) = &self.durable else {
             return Vec::new();
@@ -157,7 +158,7 @@ pub(super) fn send_queued(
     let delivery = message.as_ref().and_then(|message| {
         message.delivery(
             session
-                .subscribed_to(origin, message, (core.partition.id, sequence))
+                .subscribed_to(origin, message, core.partition.id, sequence)
                 .into_iter(),
             &mut ids,
         )
@@ -257,8 +258,7 @@ fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
         .as_group()
         .map(|(name, _)| name.to_vec())
         .unwrap_or_default();
-    let all =
-        core.sessions[key].subscribed_to(origin, &message, (core.partition.id, Sequence::MAX));
+    let all = core.sessions[key].subscribed_to(origin, &message, core.partition.id, Sequence::MAX);
     let first = message
         .delivery(all.into_iter(), &mut ids)
         .unwrap_or_default();

@@ -96,10 +96,6 @@ pub(crate) fn send_to_peer(core: &mut Core, to: u64, message: &[u8], io: &Io<'_>
         _ => peer_subject(to),
     };
     let part_bytes = io.payload_max.min(PART_BYTES_MAX);
-    core.output.send_parts(
-        (core.partition.peer_id(), &subject),
-        message,
-        part_bytes,
-        io,
-    );
+    core.output
+        .send_parts(core.partition.peer_id(), &subject, message, part_bytes, io);
 }

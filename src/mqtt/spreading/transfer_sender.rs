@@ -123,7 +123,7 @@ impl Spreading {
             } else if let Some(key) = transfer.sessions.pop() {
                 transfer_session(core, key, &mut transfer, io);
             } else {
-                rest = transfer_retained(core, (from, &filter), &mut transfer, io);
+                rest = transfer_retained(core, from, &filter, &mut transfer, io);
             }
         }
         for Receiver {
@@ -223,7 +223,8 @@ fn transfer_session(core: &Core, key: Key, transfer: &mut Transfer, io: &Io<'_>)
 /// Sends the next retained message if its topic moves. Replaced messages are sent too, in order.
 fn transfer_retained(
     core: &Core,
-    (next, filter): (Sequence, &Filter),
+    next: Sequence,
+    filter: &Filter,
     transfer: &mut Transfer,
     io: &mut Io<'_>,
 ) -> Rest {

@@ -194,18 +194,15 @@ impl SessionStore {
                 if let Some(will) = will.take_if(|_| is_published.0) {
                     self.connections.wills.take_local_will(
                         &mut self.core,
-                        (token, id),
+                        token,
+                        id,
                         will.content,
                         io,
                     );
                 }
-                return self.connections.leave(
-                    &mut self.core,
-                    (token, id),
-                    expiry_seconds,
-                    will,
-                    io,
-                );
+                return self
+                    .connections
+                    .leave(&mut self.core, token, id, expiry_seconds, will, io);
             }
             Request::Inject {
                 reply,

@@ -167,7 +167,9 @@ mod tests {
                     headers,
                     payload,
                 };
-                let [mut tail, mut rest, mut other_rest] = [Vec::new(), Vec::new(), Vec::new()];
+                let mut tail = Vec::new();
+                let mut rest = Vec::new();
+                let mut other_rest = Vec::new();
                 parts.write_to(&mut tail);
                 assert_eq!(parts.written(b"a", &tail), message);
                 assert!(tail.len() <= parts.len_max());

@@ -36,7 +36,8 @@ impl Interest {
     /// shard may have received the link before the last announcements about it.
     pub fn announce_moved_group(
         wish: &OwnedSubscription,
-        (link, to): (Slot, ShardId),
+        link: Slot,
+        to: ShardId,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let layer = Layer::moved_groups(wish.layer.account());

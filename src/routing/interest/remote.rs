@@ -244,7 +244,7 @@ impl LinkInterest {
         if weight > 0 {
             interest.check_one(key, wish.queue)?;
         }
-        Ok(self.set_checked(interest, (key, wish.queue), weight, announce))
+        Ok(self.set_checked(interest, key, wish.queue, weight, announce))
     }
 
     /// Exports all of the link's interest, for [`LinkInterest::adopt`] on another shard.
@@ -273,7 +273,7 @@ impl LinkInterest {
     ) {
         let pattern = Pattern::new(&wish.pattern).expect("the old shard had it");
         let key = interest.patterns.key(wish.layer, pattern);
-        self.set_checked(interest, (key, &wish.queue), wish.weight, announce);
+        self.set_checked(interest, key, &wish.queue, wish.weight, announce);
     }
 
     pub fn layer(&self) -> LinkLayer {
@@ -288,7 +288,8 @@ impl LinkInterest {
     fn set_checked(
         &mut self,
         interest: &mut Interest,
-        (key, queue): (Key<'_>, &[u8]),
+        key: Key<'_>,
+        queue: &[u8],
         weight: u32,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> bool {

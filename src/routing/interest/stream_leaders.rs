@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn only_a_link_with_a_badge_and_the_subscription_leads() {
         let account = AccountId::GLOBAL;
-        let [one, other] = [Slot(1), Slot(2)];
+        let one = Slot(1);
+        let other = Slot(2);
         let mut all = Leaders::new();
         let badges = all.0.get_or_default(account);
         badges.insert(b"a.>"[..].into(), vec![one]);

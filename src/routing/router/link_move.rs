@@ -288,7 +288,7 @@ pub fn note_link_move(router: &mut Router, news: &LinkMove) {
             .set_linked_elsewhere(group, new, wish.weight);
         if is_old_shard {
             let announce = &mut |wants: &InterestUpdate<'_>| router.lanes.announce_change(wants);
-            Interest::announce_moved_group(wish, (old.slot, new.shard), announce);
+            Interest::announce_moved_group(wish, old.slot, new.shard, announce);
         } else {
             router.interest.set_linked_elsewhere(group, old, 0);
         }
@@ -372,7 +372,9 @@ pub fn resend_changed_interest(router: &mut Router, slot: Slot, touched: &mut To
         interest_updates::send_weight(
             router,
             slot,
-            (account, &name, origin.as_deref()),
+            account,
+            &name,
+            origin.as_deref(),
             may_be_stale,
         );
     }

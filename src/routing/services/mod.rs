@@ -231,7 +231,8 @@ impl Services {
         &mut self,
         router: &mut Router,
         (account, sender, is_reached): (AccountId, Sender, bool),
-        (message, shown): (&Message<'_>, Option<&[u8]>),
+        message: &Message<'_>,
+        shown: Option<&[u8]>,
         describe: Describe<'_>,
         journal: Option<&mut Journal>,
     ) {

@@ -54,7 +54,8 @@ impl Services {
     pub fn request_in_named(
         &mut self,
         router: &mut Router,
-        (account, sender): (AccountId, Sender),
+        account: AccountId,
+        sender: Sender,
         message: &Message<'_>,
     ) -> bool {
         router.charge(price::IMPORT + message.tail.len() / price::COPIED);

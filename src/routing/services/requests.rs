@@ -84,7 +84,7 @@ impl Services {
             // Streams and consumers subscribe to these in their own account.
             return false;
         }
-        let awaited = self.await_response(router, (importer, number), there, message, import_path);
+        let awaited = self.await_response(router, importer, number, there, message, import_path);
         let Ok(awaited) = awaited else {
             return false;
         };
@@ -156,7 +156,8 @@ impl Services {
     fn await_response(
         &mut self,
         router: &mut Router,
-        (importer, number): (AccountId, usize),
+        importer: AccountId,
+        number: usize,
         there: &[u8],
         message: &Message<'_>,
         import_path: &ImportPath<'_>,

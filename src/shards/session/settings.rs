@@ -196,7 +196,8 @@ impl Settings {
             directories,
             accounts,
             concerned,
-            (Arc::default(), Arc::default()),
+            Arc::default(),
+            Arc::default(),
         ))
     }
 
@@ -237,7 +238,8 @@ impl Settings {
             (directory, others),
             accounts,
             concerned,
-            (Arc::clone(&self.capacity), Arc::clone(&self.backlogs)),
+            Arc::clone(&self.capacity),
+            Arc::clone(&self.backlogs),
         );
         if options.rate_limits == self.options.rate_limits {
             next.limiters = Arc::clone(&self.limiters);
@@ -381,7 +383,8 @@ impl Settings {
         (directory, other_directories): (Directory, Vec<(ConnectionType, Arc<Directory>)>),
         accounts: Accounts,
         concerned: AffectedSessions,
-        (capacity, backlogs): (Arc<Capacity>, Arc<AtomicU64>),
+        capacity: Arc<Capacity>,
+        backlogs: Arc<AtomicU64>,
     ) -> Settings {
         if let Some(jetstream) = &options.jetstream {
             capacity.memory.set_max(jetstream.memory_store());

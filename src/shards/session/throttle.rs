@@ -86,7 +86,8 @@ impl Limiters {
     /// The system account is only subject to limits that name it or its users.
     pub(super) fn throttle(
         &self,
-        (user, account): (&str, &str),
+        user: &str,
+        account: &str,
         is_system: bool,
         before: Option<Box<Throttle>>,
     ) -> Option<Box<Throttle>> {
@@ -205,7 +206,7 @@ mod tests {
 
     fn throttle(limiters: &Limiters) -> Box<Throttle> {
         limiters
-            .throttle(("bob", "A"), false, None)
+            .throttle("bob", "A", false, None)
             .expect("A has a limit")
     }
 
@@ -237,7 +238,7 @@ mod tests {
         assert_eq!(flood(&mut second, 1, now), (0, step * 2));
         assert_eq!(flood(&mut first, 1, now.after(step)), (1, step * 2));
         assert_eq!(limiters.iter().map(|(.., one)| one.waits()).sum::<u64>(), 3);
-        assert!(limiters.throttle(("bob", "B"), false, None).is_none());
+        assert!(limiters.throttle("bob", "B", false, None).is_none());
     }
 
     #[test]

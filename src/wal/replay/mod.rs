@@ -236,7 +236,7 @@ impl Reader {
             }
             let mut segments = Segments::default();
             let ending = read.ending(self.page_cache, self.are_writes_direct);
-            let damage = read.replay((run, wal), ending, &mut histories, &mut segments);
+            let damage = read.replay(run, wal, ending, &mut histories, &mut segments);
             // Vacating a file of a damaged or torn WAL could hide that from the next startup.
             if damage.is_empty() && matches!(ending, Ending::Whole) {
                 let oldest = read
@@ -285,7 +285,8 @@ impl Read {
     /// Passes the valid records to `histories` and `segments`, and returns the damage.
     fn replay<'a>(
         &'a self,
-        (run, wal): (u64, u64),
+        run: u64,
+        wal: u64,
         ending: Ending<'_>,
         histories: &mut Histories<'a>,
         segments: &mut Segments<'a>,

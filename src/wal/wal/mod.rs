@@ -151,7 +151,7 @@ impl<O: Copy + Ord> Wal<O> {
         let early = self.may_write_early().then_some(&mut self.early);
         self.has_news |=
             self.write_behind
-                .submit((owner, order), deferral, early, &view, &mut self.outputs);
+                .submit(owner, order, deferral, early, &view, &mut self.outputs);
     }
 
     /// Whether early writes are allowed: an fsync must be able to follow, and a replay needs a WAL
@@ -241,7 +241,7 @@ impl<O: Copy + Ord> Wal<O> {
     pub fn leave(&mut self, owner: O, stream: u64, now: Now) -> bool {
         self.wake(now);
         self.write_behind
-            .leave((owner, stream), &self.view(), &mut self.outputs)
+            .leave(owner, stream, &self.view(), &mut self.outputs)
     }
 
     /// Starts shutting down. The WAL still accepts everything, but defers no more commit batches.

@@ -73,7 +73,8 @@ fn a_cache_gets_tokens_and_updates_from_another_server() {
             .map(|(resolver, folder)| operator.config(resolver, folder));
         let mesh = Mesh::start(&kinds, |index| Config::more(&configs[index]));
         mesh.await_links(4);
-        let [full, cache] = [&mesh.servers[0], &mesh.servers[1]];
+        let full = &mesh.servers[0];
+        let cache = &mesh.servers[1];
         assert!(poll(|| try_join(cache, &account).is_some()), "{kinds:?}");
         let mut admin = try_join(full, &operator.system).expect("the system account");
         let subject = format!(

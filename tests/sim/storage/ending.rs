@@ -274,7 +274,8 @@ impl Run {
 fn levels(server: &Server) -> BTreeMap<&'static str, u64> {
     let capacity = server.capacity();
     let snapshots: Vec<_> = server.host.shards.iter().map(|it| it.snapshot()).collect();
-    let [memory, storage] = [&capacity.memory, &capacity.storage];
+    let memory = &capacity.memory;
+    let storage = &capacity.storage;
     BTreeMap::from([
         ("cache", capacity.cache.used()),
         ("index", capacity.index.used()),

@@ -167,7 +167,7 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, cluster: &mut C
         }
         _ => part.unreachable_type(),
     };
-    cluster.login = login(reader, field, ("cluster_authorization", "Cluster"), other);
+    cluster.login = login(reader, field, "cluster_authorization", "Cluster", other);
 }
 
 /// Reads the single user in the `authorization` block of a server-to-server listener. Error
@@ -175,7 +175,8 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, cluster: &mut C
 pub(super) fn login<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
-    (section, noun): (&str, &str),
+    section: &str,
+    noun: &str,
     mut other: impl FnMut(&mut Reader<'a>, &Field<'a>),
 ) -> Option<Login> {
     let mut login = Login::default();

@@ -63,7 +63,7 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, gateway: &mut G
         "timeout" => gateway.auth_timeout = span(reader, part),
         _ => part.unreachable_type(),
     };
-    gateway.login = login(reader, field, ("gateway_authorization", "Gateway"), other);
+    gateway.login = login(reader, field, "gateway_authorization", "Gateway", other);
 }
 
 /// Reads the remote gateways. If a name is repeated, the last entry wins, as in nats-server.

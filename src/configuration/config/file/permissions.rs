@@ -113,11 +113,11 @@ fn rules<'a>(
     let mut empty = None;
     let verb = field.name();
     let Value::Map(map) = field.value() else {
-        rules.allow = Some(subject_list(reader, field, (verb, "allow"), places));
+        rules.allow = Some(subject_list(reader, field, verb, "allow", places));
         return (rules, if_empty(field));
     };
     for part in reader.parts("rules", map) {
-        let list = subject_list(reader, &part, (verb, part.name()), places);
+        let list = subject_list(reader, &part, verb, part.name(), places);
         match part.name() {
             "allow" => (rules.allow, empty) = (Some(list), if_empty(&part)),
             "deny" => rules.deny = list,
@@ -130,7 +130,8 @@ fn rules<'a>(
 fn subject_list<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
-    (verb, effect): (&str, &str),
+    verb: &str,
+    effect: &str,
     places: &mut BTreeMap<String, String>,
 ) -> Vec<String> {
     let queues = match verb {

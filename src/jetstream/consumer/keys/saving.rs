@@ -16,7 +16,8 @@ impl Keys {
         &mut self,
         saved: &SavedKeys,
         pending: Vec<Sequence>,
-        [now, ends_at]: [Now; 2],
+        now: Now,
+        ends_at: Now,
     ) {
         self.lasts_end = self.lasts_end.max(saved.lasts_end);
         for (name, key) in &saved.keys {

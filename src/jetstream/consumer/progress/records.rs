@@ -302,7 +302,7 @@ impl Progress {
         if let Some(keys) = &mut self.keys {
             let pending = self.pending.iter().map(|entry| entry.sequence).collect();
             let saved = state.keys.clone().unwrap_or_default();
-            keys.restore(&saved, pending, [now, now.after(self.waits.usual)]);
+            keys.restore(&saved, pending, now, now.after(self.waits.usual));
         }
         if are_pending_gone {
             self.move_floor();

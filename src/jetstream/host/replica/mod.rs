@@ -414,7 +414,7 @@ impl StreamReplica {
         };
         let joiner = &mut replica.group;
         let is_replaced = match view.slot.recovered_stream() {
-            Some(own) => stale.may_be_replaced(own.log_mut(), &gaps, (joiner, leader), now),
+            Some(own) => stale.may_be_replaced(own.log_mut(), &gaps, joiner, leader, now),
             None => {
                 view.slot.keeps_files = !gaps.is_empty();
                 view.slot.failure().is_some()

@@ -177,7 +177,8 @@ impl Stale {
         &mut self,
         log: &mut Log,
         gaps: &[(Sequence, Sequence)],
-        (joiner, leader): (&mut Group, u64),
+        joiner: &mut Group,
+        leader: u64,
         now: Now,
     ) -> bool {
         if let Some(earlier) = self.earlier.as_ref().filter(|_| self.status.is_whole)

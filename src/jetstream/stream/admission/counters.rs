@@ -195,7 +195,8 @@ impl Counters {
         &mut self,
         log: &mut Log,
         message: &Publication<'_>,
-        (stream, subject): (&str, &[u8]),
+        stream: &str,
+        subject: &[u8],
         block: &mut Vec<u8>,
     ) -> Result<(), Declined> {
         if !PublishHeaders::of(block).has(Name::Increment) {

@@ -176,7 +176,7 @@ impl Outputs {
         self.released_to = durable;
         while let Some(FromConsumer { consumer, output }) = self.ready.front() {
             if let Action::Deliver(delivery) = &output.action {
-                let mut sender = (self.buffers).sender(delivery, [ack_tokens, consumer], self.left);
+                let mut sender = (self.buffers).sender(delivery, ack_tokens, consumer, self.left);
                 let sent = sender.send_all(log, outlet);
                 self.left = sender.done;
                 match sent {

@@ -46,7 +46,8 @@ impl Buffers {
     pub(super) fn sender<'a>(
         &'a mut self,
         delivery: &'a Delivery,
-        [stream, consumer]: [&'a str; 2],
+        stream: &'a str,
+        consumer: &'a str,
         done: u64,
     ) -> Sender<'a> {
         Sender {

@@ -34,7 +34,8 @@ const PAIRS_PER_PART: usize = 1024;
 /// Appends the next part, if there is one. `lacks` comes from [`Timers::lacks`].
 pub(in crate::stream) fn write(
     ids: &MessageIds,
-    (timers, lacks): (&Timers, [bool; 2]),
+    timers: &Timers,
+    lacks: [bool; 2],
     place: &mut MemoCursor,
     out: &mut Vec<u8>,
 ) {
@@ -187,7 +188,7 @@ impl MemoReader {
                 return Rest::of_search(log);
             };
             let schedules = &mut stream.timers.schedules;
-            schedules.resume(log, (sequence, subject), &headers, [time, due], later);
+            schedules.resume(log, sequence, subject, &headers, [time, due], later);
         }
         self.later = None;
         Rest::Idle

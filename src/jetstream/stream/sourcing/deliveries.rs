@@ -341,7 +341,7 @@ impl Feed {
         if intake.core.config.allow_msg_counter {
             let counters = &mut intake.admission.counters;
             let log = &mut intake.core.log;
-            counters.add_source(log, &message, (&self.label, original), block)?;
+            counters.add_source(log, &message, &self.label, original, block)?;
         }
         let message = Publication {
             reply: b"",

@@ -601,8 +601,8 @@ proptest! {
     #[test]
     fn a_stream_keeps_what_a_naive_one_keeps(
         steps in prop::collection::vec(step(), 1..80),
-        (messages, bytes, per_subject) in (0..12_u8, 0..300_u16, 0..4_u8),
-        (is_new, per_subject_too, has_age) in (any::<bool>(), any::<bool>(), any::<bool>()),
+        messages: 0..12_u8, bytes: 0..300_u16, per_subject: 0..4_u8,
+        is_new: any::<bool>(), per_subject_too: any::<bool>(), has_age: any::<bool>(),
     ) {
         let per_subject_too = is_new && per_subject_too && per_subject > 0;
         let discard = if is_new { "new" } else { "old" };

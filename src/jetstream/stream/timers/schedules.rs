@@ -321,7 +321,7 @@ impl Schedules {
     ) {
         let subject = log.subject(new.subject.as_bytes());
         if let Some((subject, _)) = subject.filter(|(_, state)| state.last == sequence) {
-            self.add(log, (sequence, subject), new.headers, [new.time, now], 0);
+            self.add(log, sequence, subject, new.headers, [new.time, now], 0);
         }
     }
 
@@ -341,7 +341,7 @@ impl Schedules {
             && state.last == sequence
         {
             let times = [message.time, now];
-            self.add(log, (sequence, subject), &message.headers, times, 0);
+            self.add(log, sequence, subject, &message.headers, times, 0);
         }
     }
 
@@ -377,7 +377,8 @@ impl Schedules {
     fn add(
         &mut self,
         log: &Log,
-        (sequence, subject): (Sequence, SubjectId),
+        sequence: Sequence,
+        subject: SubjectId,
         block: &[u8],
         [stored, from]: [u64; 2],
         doubts: u64,
@@ -407,19 +408,14 @@ impl Schedules {
     pub(in crate::stream) fn resume(
         &mut self,
         log: &Log,
-        (sequence, subject): (Sequence, SubjectId),
+        sequence: Sequence,
+        subject: SubjectId,
         block: &[u8],
         [stored, due]: [u64; 2],
         later: u64,
     ) {
         let missed_from = self.missed_from(log, sequence);
-        self.add(
-            log,
-            (sequence, subject),
-            block,
-            [stored, missed_from],
-            later,
-        );
+        self.add(log, sequence, subject, block, [stored, missed_from], later);
         if due >= missed_from {
             self.move_to(subject, due);
         }
@@ -472,7 +468,7 @@ impl Schedules {
                 // messages.
                 u64::from(state.last != sequence)
             };
-            return self.add(log, (sequence, subject), block, [time, missed_from], later);
+            return self.add(log, sequence, subject, block, [time, missed_from], later);
         }
         self.clear_doubt(subject);
         self.end_fired(log, sequence, publish_headers);

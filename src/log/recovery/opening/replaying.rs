@@ -70,7 +70,7 @@ impl Opening {
             return self.start_over_before(file.number);
         }
         let start = file.resumed.unwrap_or(HEAD_BYTES);
-        let mut scan = Scan::new([file.read_from(), start, file.bytes], salt, file.known)
+        let mut scan = Scan::new(file.read_from(), start, file.bytes, salt, file.known)
             .followed(file.is_followed)
             .durable_up_to(file.least);
         scan.feed(&data, asked);

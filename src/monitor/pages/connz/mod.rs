@@ -46,7 +46,8 @@ pub async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Re
 pub async fn first(
     context: &MonitorContext,
     query: &Query,
-    (sort, is_reversed): (&str, bool),
+    sort: &str,
+    is_reversed: bool,
     count: usize,
     inboxes: Option<Inboxes>,
 ) -> Result<(usize, Vec<((u64, u64), serde_json::Value)>), Refusal> {

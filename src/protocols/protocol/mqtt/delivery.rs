@@ -72,9 +72,11 @@ pub struct Scratch {
 /// The sid of one of the [`topic::patterns`] of a filter.
 pub fn sid(
     pattern: &[u8],
-    (options, queued): (SubscriptionOptions, Queued),
+    options: SubscriptionOptions,
+    queued: Queued,
     identifier: u32,
-    (number, is_parent): (u32, bool),
+    number: u32,
+    is_parent: bool,
 ) -> Vec<u8> {
     let kind = SKIPS_DOLLAR * u8::from(topic::begins_with_wildcard(pattern));
     let first = char::from(FIRST + (options.0 & 15 | kind | (queued as u8) << QUEUED_SHIFT));

@@ -232,7 +232,8 @@ fn parse_other(first: u8, mut fields: Fields<'_>, version: Version) -> Result<Pa
             Packet::Subscribe(id, properties, filters(fields, Some(version))?)
         }
         0xa2 => {
-            let (id, _) = (id(fields)?, properties(fields, version, OF_UNSUBSCRIBE)?);
+            let id = id(fields)?;
+            let _ = properties(fields, version, OF_UNSUBSCRIBE)?;
             Packet::Unsubscribe(id, filters(fields, None)?)
         }
         0xc0 => Packet::Ping,

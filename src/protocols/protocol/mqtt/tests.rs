@@ -151,8 +151,8 @@ proptest! {
     #[test]
     fn properties_come_back_from_their_headers(
         sent in forwarded(),
-        (qos, is_retained, expiry) in (0..3u8, any::<bool>(), option::of(any::<u32>())),
-        (store_id, subject, from) in (1..3u64, any::<u32>(), any::<u64>()),
+        qos: 0..3u8, is_retained: any::<bool>(), expiry: option::of(any::<u32>()),
+        store_id: 1..3u64, subject: any::<u32>(), from: any::<u64>(),
     ) {
         let envelope =
             Envelope { qos, is_retained, store_id, subject, from, expiry, properties: None };

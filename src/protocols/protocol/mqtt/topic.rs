@@ -56,7 +56,7 @@ fn has_control(text: &[u8]) -> bool {
 /// If the topic is invalid or too long.
 #[inline]
 pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
-    if swap_separators(topic, [b'/', b'.'], into) {
+    if swap_separators(topic, b'/', b'.', into) {
         return Ok(());
     }
     let invalid = |text| Err(Fault(Reason::INVALID_TOPIC, text));
@@ -86,7 +86,7 @@ pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
 /// Fast path: appends a short text of plain levels, replacing the separator. For any other text,
 /// appends nothing and returns `false`.
 #[inline]
-fn swap_separators(text: &[u8], [from, to]: [u8; 2], into: &mut Vec<u8>) -> bool {
+fn swap_separators(text: &[u8], from: u8, to: u8, into: &mut Vec<u8>) -> bool {
     let start = into.len();
     let mut before = from;
     let mut is_usual = text.len() <= 2 * LEVELS_MAX;
@@ -129,7 +129,7 @@ fn put_level(level: &[u8], into: &mut Vec<u8>) {
 /// appending part of one.
 #[inline]
 pub fn to_topic(subject: &[u8], into: &mut Vec<u8>) -> bool {
-    if swap_separators(subject, [b'.', b'/'], into) {
+    if swap_separators(subject, b'.', b'/', into) {
         return true;
     }
     let start = into.len();

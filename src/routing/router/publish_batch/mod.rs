@@ -56,11 +56,7 @@ impl PublishBatchBackoff {
     /// Whether to attempt a batch at offset `at` of a buffer of `all` bytes, with messages of `len`
     /// bytes.
     #[inline(always)]
-    pub fn is_due(
-        &self,
-        uniform: &UniformBatch<'_>,
-        (at, len, all): (usize, usize, usize),
-    ) -> bool {
+    pub fn is_due(&self, uniform: &UniformBatch<'_>, at: usize, len: usize, all: usize) -> bool {
         let subject = uniform.first.subject;
         (uniform.first.reply_len > 0 || subject.first() == Some(&b'$'))
             && all - at >= BATCH_MESSAGES_MIN * len
@@ -71,7 +67,7 @@ impl PublishBatchBackoff {
 
     /// Records an attempt at offset `at`, where messages have about `len` bytes.
     #[inline]
-    pub fn note(&mut self, taken: &PublishBatchTaken, (at, len): (usize, usize)) {
+    pub fn note(&mut self, taken: &PublishBatchTaken, at: usize, len: usize) {
         let count = usize::try_from(taken.traffic.messages).unwrap_or(usize::MAX);
         self.from = at + self.to_skip(count) * len;
     }
@@ -153,7 +149,7 @@ impl Router {
             hops: 0,
         };
         if len > 0 {
-            self.send_publish_batch(&route, batch, (routing, traffic), memo);
+            self.send_publish_batch(&route, batch, routing, traffic, memo);
         }
         if sender.origin() == Origin::Link && self.links.awaits_answers() {
             for message in batch.messages() {
@@ -200,7 +196,7 @@ impl Router {
             echo: carried.echo,
             hops: 1,
         };
-        self.send_publish_batch(&route, batch.beginning(count), (routing, traffic), memo);
+        self.send_publish_batch(&route, batch.beginning(count), routing, traffic, memo);
         count
     }
 
@@ -255,14 +251,15 @@ impl Router {
         &mut self,
         route: &BatchRoute<'_>,
         batch: PublishBatch<'_>,
-        (routing, traffic): (Routing, Traffic),
+        routing: Routing,
+        traffic: Traffic,
         memo: &mut Memo,
     ) {
         match route.destination {
             Destination::Sink(slot, id) => {
                 let key = sink_key(self.interest.subscription(id).sid.as_slice());
                 self.outboxes
-                    .deliver_publish_batch_to_sink(slot, (key, routing.publisher), batch);
+                    .deliver_publish_batch_to_sink(slot, key, routing.publisher, batch);
                 self.interest.count_deliveries(id, batch.places.len());
                 self.counters.delivered.add(traffic);
             }
@@ -272,7 +269,7 @@ impl Router {
                 }
             }
             Destination::Route(link, _) => {
-                self.forward_publish_batch((route, link), batch, (routing, traffic), memo)
+                self.forward_publish_batch(route, link, batch, routing, traffic, memo)
             }
         }
     }

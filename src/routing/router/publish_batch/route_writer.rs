@@ -25,9 +25,11 @@ impl Router {
     #[inline(never)]
     pub(super) fn forward_publish_batch(
         &mut self,
-        (route, link): (&BatchRoute<'_>, Slot),
+        route: &BatchRoute<'_>,
+        link: Slot,
         batch: PublishBatch<'_>,
-        (routing, traffic): (Routing, Traffic),
+        routing: Routing,
+        traffic: Traffic,
         memo: &mut Memo,
     ) {
         let known = self.interest.answer(route.scope, route.subject, memo);
@@ -45,7 +47,7 @@ impl Router {
             None,
             &mut watch
         );
-        let is_written = delivering.write_publish_batch(link, batch, (routing, traffic));
+        let is_written = delivering.write_publish_batch(link, batch, routing, traffic);
         for message in batch.messages() {
             let copy = Copy {
                 uniform: &UniformBatch::of_one(message),
@@ -69,7 +71,8 @@ impl Delivering<'_, Unwatched> {
         &mut self,
         slot: Slot,
         batch: PublishBatch<'_>,
-        (routing, traffic): (Routing, Traffic),
+        routing: Routing,
+        traffic: Traffic,
     ) -> bool {
         let Some(link) = self.links.get(slot) else {
             return false;

@@ -78,7 +78,7 @@ impl Server {
         }
     }
 
-    fn subscribe(&mut self, (shard, slot): (usize, Slot), pattern: &str, key: u32) -> u32 {
+    fn subscribe(&mut self, shard: usize, slot: Slot, pattern: &str, key: u32) -> u32 {
         let subscribed = self.routers[shard].subscribe(&NewSubscription {
             account: AccountId::GLOBAL,
             slot,
@@ -250,7 +250,7 @@ fn a_publish_batch_has_the_effects_of_its_messages() {
                 let shard = rng.below(2);
                 let slot = [SINK, SINK, CLIENT][rng.below(3) as usize];
                 let pattern = PATTERNS[rng.below(12) as usize];
-                let id = server.subscribe((shard as usize, slot), pattern, key);
+                let id = server.subscribe(shard as usize, slot, pattern, key);
                 if rng.below(8) == 0 {
                     server.routers[shard as usize]
                         .interest
@@ -308,8 +308,8 @@ fn acks_and_the_subjects_of_a_stream_are_not_looked_up_one_by_one() {
     for (pattern, start) in [("$JS.ACK.S.>", "$JS.ACK.S.c.1"), ("a.*.*", "a.b")] {
         for shard in [0, 1] {
             let mut server = Server::new(true);
-            server.subscribe((shard, SINK), pattern, 3);
-            server.subscribe((1, CLIENT), "$JS.API.CONSUMER.MSG.NEXT.S.c", 4);
+            server.subscribe(shard, SINK, pattern, 3);
+            server.subscribe(1, CLIENT, "$JS.API.CONSUMER.MSG.NEXT.S.c", 4);
             server.exchange(1 << 20);
             let line = |number| format!("PUB {start}.{number} 0\r\n\r\n");
             server.publish((0..500).map(line).collect::<String>().as_bytes(), 1 << 20);
@@ -325,7 +325,7 @@ fn acks_and_the_subjects_of_a_stream_are_not_looked_up_one_by_one() {
 #[test]
 fn a_closed_gate_keeps_a_publish_batch_out() {
     let mut server = Server::new(true);
-    server.subscribe((0, SINK), "a", 3);
+    server.subscribe(0, SINK, "a", 3);
     let gate = SinkGate {
         name: 1,
         keys: vec![3],

@@ -53,7 +53,7 @@ pub(super) fn relay_clients(router: &mut Router, account: AccountId, name: &[u8]
         .as_ref()
         .and_then(|it| it.tables.get(&account));
     let before = table.map_or(0, |table| table.of_clients(name));
-    change_inner_weight(router, account, name, Source::Clients, [before, after]);
+    change_inner_weight(router, account, name, Source::Clients, before, after);
 }
 
 pub(super) fn change_inner_weight(
@@ -61,7 +61,8 @@ pub(super) fn change_inner_weight(
     account: AccountId,
     name: &[u8],
     source: Source,
-    [before, after]: [u32; 2],
+    before: u32,
+    after: u32,
 ) {
     let change = WeightChange {
         name,
@@ -129,10 +130,10 @@ pub(super) fn update_implicit_interest(
     after: &ImplicitInterest,
 ) {
     for name in after.patterns.difference(&before.patterns) {
-        change_inner_weight(router, account, name, Source::Account, [0, 1]);
+        change_inner_weight(router, account, name, Source::Account, 0, 1);
     }
     for name in before.patterns.difference(&after.patterns) {
-        change_inner_weight(router, account, name, Source::Account, [1, 0]);
+        change_inner_weight(router, account, name, Source::Account, 1, 0);
     }
 }
 
@@ -201,7 +202,9 @@ pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChang
 pub(in crate::router) fn send_weight(
     router: &mut Router,
     slot: Slot,
-    (account, name, origin): (AccountId, &[u8], Option<&[u8]>),
+    account: AccountId,
+    name: &[u8],
+    origin: Option<&[u8]>,
     takes_back: bool,
 ) {
     let entry = entry_of(account, name);

@@ -45,7 +45,8 @@ impl Router {
     /// forwarded only if that did not already reach the route.
     pub fn forward_reply(
         &mut self,
-        (account, to): (&str, Mark),
+        account: &str,
+        to: Mark,
         message: &Message<'_>,
         published_in: Option<AccountId>,
     ) -> bool {

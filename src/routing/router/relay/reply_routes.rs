@@ -214,7 +214,8 @@ pub(in crate::router) fn apply_reply_route(router: &mut Router, wants: &Interest
         account,
         reply,
         Source::Gateway,
-        [0, is_in_table.into()],
+        0,
+        is_in_table.into(),
     );
     end_old_reply_routes(router);
 }
@@ -339,6 +340,7 @@ fn end_reply_route(router: &mut Router, link: LinkName, account: AccountId, repl
         account,
         reply,
         Source::Gateway,
-        [route.is_in_table.into(), 0],
+        route.is_in_table.into(),
+        0,
     );
 }

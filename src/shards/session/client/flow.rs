@@ -38,9 +38,7 @@ impl Client {
         let account = settings.accounts.name(id);
         let is_system = settings.system == Some(id);
         let before = self.throttle.take();
-        self.throttle = settings
-            .limiters
-            .throttle((user, account), is_system, before);
+        self.throttle = settings.limiters.throttle(user, account, is_system, before);
         if self.device.is_none() {
             let policy = settings.options.slow_consumers.of(user, account);
             self.may_lose |= policy != SlowPolicy::Close;

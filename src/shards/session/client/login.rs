@@ -277,7 +277,8 @@ impl Client {
     /// Handles a callout's response that admits the client.
     fn accept(
         &mut self,
-        (delegation, grant): (Box<Delegation>, Box<Grant>),
+        delegation: Box<Delegation>,
+        grant: Box<Grant>,
         search: Search,
         purpose: Purpose,
         context: &mut Context<'_>,
@@ -358,10 +359,10 @@ impl Client {
         let purpose = check.purpose;
         match (check.awaited, result) {
             (Awaited::Password(identity, before), CheckResult::Password(is_right)) => {
-                self.conclude((&identity, &before), is_right, purpose, context)
+                self.conclude(&identity, &before, is_right, purpose, context)
             }
             (Awaited::Password(identity, before), CheckResult::Token(Ok(()))) => {
-                self.conclude((&identity, &before), true, purpose, context)
+                self.conclude(&identity, &before, true, purpose, context)
             }
             (Awaited::Password(..), CheckResult::Token(Err(refusal))) => {
                 Err(self.user.refuse_claim(refusal, context))
@@ -370,13 +371,13 @@ impl Client {
                 self.examine(Some(found), purpose, context)
             }
             (Awaited::Callout(delegation), CheckResult::Callout(Ok(grant))) => {
-                self.accept((delegation, grant), None, purpose, context)
+                self.accept(delegation, grant, None, purpose, context)
             }
             (Awaited::Callout(delegation), CheckResult::Callout(Err(refusal))) => Err(self
                 .user
                 .refuse_delegated(refusal, delegation.account, context)),
             (Awaited::GrantedAccount(delegation, grant), CheckResult::Account(found)) => {
-                self.accept((delegation, grant), Some(found), purpose, context)
+                self.accept(delegation, grant, Some(found), purpose, context)
             }
             // A result of the wrong kind proves nothing.
             _ => Err(CloseReason::AuthenticationFailure(
@@ -390,7 +391,8 @@ impl Client {
     /// decides.
     fn conclude(
         &mut self,
-        (identity, before): (&Identity, &Arc<Directory>),
+        identity: &Identity,
+        before: &Arc<Directory>,
         is_right: bool,
         purpose: Purpose,
         context: &mut Context<'_>,

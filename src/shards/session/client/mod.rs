@@ -180,13 +180,13 @@ impl Client {
             if let Some((uniform, len)) =
                 parser::next_uniform(left, &limits, &mut memo, takes_uniform_batches)
             {
-                if tries.is_due(&uniform, (taken, len, bytes.len()))
+                if tries.is_due(&uniform, taken, len, bytes.len())
                     && takes_uniform_batches
                     && !sees_each
                 {
                     let start = (left, uniform.first.subject);
                     let batch = self.user.publish_batch(start, limits, context);
-                    tries.note(&batch, (taken, len));
+                    tries.note(&batch, taken, len);
                     published.add(batch.traffic);
                     taken += batch.len;
                     match batch.len {

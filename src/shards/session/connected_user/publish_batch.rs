@@ -30,7 +30,7 @@ impl ConnectedUser {
         if self.has_grants() {
             self.publish_qualified_batch(bytes, limits, context)
         } else {
-            self.route_publish_batch((bytes, subject), limits, context)
+            self.route_publish_batch(bytes, subject, limits, context)
         }
     }
 
@@ -38,7 +38,8 @@ impl ConnectedUser {
     #[inline(never)]
     pub(super) fn route_publish_batch(
         &mut self,
-        (bytes, subject): (&[u8], &[u8]),
+        bytes: &[u8],
+        subject: &[u8],
         limits: Limits,
         context: &mut Context<'_>,
     ) -> PublishBatchTaken {

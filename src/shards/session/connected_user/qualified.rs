@@ -179,7 +179,7 @@ impl ConnectedUser {
         let Some((first, _)) = PublishBatchReader::new(&copy, ClientVerbs, limits).next() else {
             return PublishBatchTaken::default();
         };
-        let taken = self.route_publish_batch((&copy, first.subject), limits, context);
+        let taken = self.route_publish_batch(&copy, first.subject, limits, context);
         let last = ends.iter().rfind(|(in_copy, _)| *in_copy == taken.len);
         PublishBatchTaken {
             len: last.map_or(0, |(_, end)| *end),

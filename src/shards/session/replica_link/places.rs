@@ -71,7 +71,8 @@ impl Places {
     /// order.
     pub(super) fn link_for_snapshot(
         &mut self,
-        (stream, peer): (u64, Peer),
+        stream: u64,
+        peer: Peer,
         copy: u64,
         best: Option<ConnectionId>,
     ) -> Option<ConnectionId> {

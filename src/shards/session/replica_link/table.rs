@@ -115,9 +115,7 @@ impl ReplicaLinks {
         }
         if let Body::Snapshot(copy, SnapshotStep::Piece { .. }) = frame.body {
             let best = way.map(|place| links.open[place].id);
-            let kept = links
-                .places
-                .link_for_snapshot((to.stream, peer), copy, best);
+            let kept = links.places.link_for_snapshot(to.stream, peer, copy, best);
             way = kept.and_then(|id| links.place_of(id).or(way));
         }
         let Some(link) = way.map(|place| &mut links.open[place]) else {

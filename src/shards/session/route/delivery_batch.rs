@@ -20,7 +20,8 @@ impl Route {
     #[inline(never)]
     pub(super) fn route_in_delivery_batch(
         &mut self,
-        (account, groups): (AccountId, Groups<'_>),
+        account: AccountId,
+        groups: Groups<'_>,
         subjects: (&[u8], Option<&[u8]>),
         tail: &impl Tail,
         router: &mut Router,

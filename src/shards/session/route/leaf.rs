@@ -395,7 +395,7 @@ impl Route {
             };
             // The remote server cannot know the queue groups of the mapped subject.
             if groups.is_empty() && !is_picked_for {
-                self.publish_mapped(account, (uniform.first.subject, &message), context);
+                self.publish_mapped(account, uniform.first.subject, &message, context);
             } else {
                 self.dispatch(
                     account,

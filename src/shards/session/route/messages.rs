@@ -107,7 +107,7 @@ impl Route {
             subject,
             ..*message
         };
-        context.router.forward_reply((account, to), &message, None)
+        context.router.forward_reply(account, to, &message, None)
     }
 
     #[inline]
@@ -121,7 +121,7 @@ impl Route {
     ) -> usize {
         if self.kind.is_leaf() {
             if let Some(copied) = self.forbidden_copies(account, uniform, context.router) {
-                return self.publish_without_copies(account, (uniform, copied), groups, context);
+                return self.publish_without_copies(account, uniform, copied, groups, context);
             }
             return self.publish_of_leaf(account, uniform, shared, groups, context);
         }
@@ -161,7 +161,8 @@ impl Route {
     fn publish_without_copies(
         &mut self,
         account: AccountId,
-        (uniform, copied): (&UniformBatch<'_>, Copied),
+        uniform: &UniformBatch<'_>,
+        copied: Copied,
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
@@ -236,7 +237,7 @@ impl Route {
                 router.counters.dropped_no_interest += 1;
                 return;
             }
-            if is_from_gateway && !is_usual && router.forward_reply((name, to), message, None) {
+            if is_from_gateway && !is_usual && router.forward_reply(name, to, message, None) {
                 return;
             }
         }
@@ -264,7 +265,7 @@ impl Route {
         );
         message_origin::set_mark(context.router, mark);
         if to.is_some() && !is_usual {
-            self.publish_mapped(account, (subject, &unmarked), context);
+            self.publish_mapped(account, subject, &unmarked, context);
         } else {
             self.publish_unmarked(
                 account,
@@ -282,7 +283,7 @@ impl Route {
             };
             context
                 .router
-                .forward_reply((name, to), &message, Some(account));
+                .forward_reply(name, to, &message, Some(account));
         }
         message_origin::set_mark(context.router, None);
     }
@@ -363,7 +364,8 @@ impl Route {
             self.route_with_trace_check(account, uniform, shared, groups, context)
         } else if is_small_reply(uniform)
             && self.route_in_delivery_batch(
-                (account, groups),
+                account,
+                groups,
                 (uniform.first.subject, None),
                 &uniform.first,
                 context.router,
@@ -395,7 +397,8 @@ impl Route {
         {
             self.cross(
                 account,
-                (&one.first, shared),
+                &one.first,
+                shared,
                 routed.is_reached,
                 Way::Plain,
                 context,
@@ -423,7 +426,8 @@ impl Route {
             payload,
         };
         if self.route_in_delivery_batch(
-            (account, groups),
+            account,
+            groups,
             (message.subject, Some(shown)),
             &parts,
             router,
@@ -439,7 +443,8 @@ impl Route {
         if routed.is_response {
             self.cross(
                 account,
-                (&message, None),
+                &message,
+                None,
                 routed.is_reached,
                 Way::Shown(shown),
                 context,
@@ -452,7 +457,8 @@ impl Route {
     pub(super) fn cross(
         &mut self,
         account: AccountId,
-        (message, shared): (&Message<'_>, Option<&Bytes>),
+        message: &Message<'_>,
+        shared: Option<&Bytes>,
         is_reached: bool,
         way: Way<'_>,
         context: &mut Context<'_>,
@@ -469,7 +475,7 @@ impl Route {
             (Some(leaf), _) => {
                 let describe = |detail| leaf.user().info(detail, context.settings, context.status);
                 let from = (account, sender, is_reached);
-                services.cross_from_leaf(router, from, (message, shown), &describe, journal);
+                services.cross_from_leaf(router, from, message, shown, &describe, journal);
             }
             (None, Some(shown)) => {
                 services.respond_shown_from_link(router, account, sender, message, shown)

@@ -679,11 +679,10 @@ impl Ingest for Route {
                 self.trace(&bytes[taken..], context);
             }
             if let RouteOp::Messages { account, uniform } = op {
-                if tries.is_due(&uniform, (taken, len, bytes.len())) && limits.takes_uniform_batches
-                {
+                if tries.is_due(&uniform, taken, len, bytes.len()) && limits.takes_uniform_batches {
                     let start = (&bytes[taken..], account, uniform.first.subject);
                     let batch = self.publish_batch(start, limits.payload, context);
-                    tries.note(&batch, (taken, len));
+                    tries.note(&batch, taken, len);
                     taken += batch.len;
                     match batch.len {
                         0 => {}

@@ -95,7 +95,7 @@ impl Route {
         let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
         let error = match account {
             Some(id) if has_streams(id) => {
-                if services.request_in_named(router, (id, sender), message) {
+                if services.request_in_named(router, id, sender, message) {
                     return;
                 }
                 CLUSTER_NOT_AVAILABLE

@@ -87,7 +87,8 @@ impl Route {
     pub(super) fn publish_mapped(
         &mut self,
         account: AccountId,
-        (subject, message): (&[u8], &Message<'_>),
+        subject: &[u8],
+        message: &Message<'_>,
         context: &mut Context<'_>,
     ) {
         let sent = UniformBatch::of_one(Message {
@@ -133,7 +134,8 @@ impl Route {
         if routed.is_response {
             self.cross(
                 account,
-                (&one.first, shared),
+                &one.first,
+                shared,
                 routed.is_reached,
                 Way::Traced,
                 context,

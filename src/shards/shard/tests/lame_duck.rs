@@ -68,7 +68,8 @@ fn clients_in_slots_that_were_passed_are_closed_too() {
         lame_duck_grace_period: Duration::from_secs(10),
         ..Options::default()
     });
-    let [first, _] = [driven.connect(), driven.connect()];
+    let first = driven.connect();
+    let _ = driven.connect();
     driven.shard.enter_lame_duck();
     driven.shard.run_chores();
     while driven.shard.sessions.slots.client(first).is_some() {

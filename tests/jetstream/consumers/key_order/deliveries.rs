@@ -47,7 +47,8 @@ fn a_push_consumer_keeps_the_order(shards: u32) {
     client.listen("pushed");
     create(&mut client, json!({}), json!({"deliver_subject": "pushed"}));
     publish(&mut client, "a.x a.y b.x a.z");
-    let [first, third] = [client.next(), client.next()];
+    let first = client.next();
+    let third = client.next();
     assert_eq!([&first, &third].map(sequence_of), [1, 3]);
     expect_numbers(&mut client, [2, 2, 2], [0, 3]);
     let mut held = first;

@@ -307,7 +307,9 @@ impl App {
     pub(in crate::storage) fn check_get(
         &self,
         stream: &str,
-        (get, way, client): (Get, Way, usize),
+        get: Get,
+        way: Way,
+        client: usize,
         rule: Option<Rule>,
     ) {
         let context = self.record(stream).context;

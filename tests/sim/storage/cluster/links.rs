@@ -179,7 +179,7 @@ impl Links {
                 Some(_) => Route::Open,
             }
         };
-        is_busy |= (self.replica_links).step(servers, route, &mut self.wiretap, (now, rngs))?;
+        is_busy |= (self.replica_links).step(servers, route, &mut self.wiretap, now, rngs)?;
         Ok(is_busy)
     }
 
@@ -207,7 +207,7 @@ impl Links {
         end.partial.append(new);
         while let Some(length) = wiretap::whole(&end.partial) {
             let mut sent: Vec<u8> = end.partial.drain(..length).collect();
-            self.wiretap.hear(&sent, (end.server, boot), now)?;
+            self.wiretap.hear(&sent, end.server, boot, now)?;
             match self.mutant {
                 Mutant::UncommittedCopy => wiretap::falsify_copy(&mut sent),
                 Mutant::UncheckedHistory => sent = wiretap::without_checks(&sent).unwrap_or(sent),

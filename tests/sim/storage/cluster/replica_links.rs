@@ -75,7 +75,8 @@ impl ReplicaLinks {
         servers: &mut [Server],
         route: impl Fn(usize, usize) -> Route,
         wiretap: &mut Wiretap,
-        (now, rngs): (Now, &mut Rngs),
+        now: Now,
+        rngs: &mut Rngs,
     ) -> Checked<bool> {
         self.take_requests(servers);
         let mut is_busy = !self.wanted.is_empty();
@@ -97,7 +98,7 @@ impl ReplicaLinks {
                 let is_dark = servers[link.ends[1 - side].server].is_dark;
                 let sends = passes(side);
                 let hears = passes(1 - side) && !is_dark;
-                link.ends[side].measure((sends, hears), servers, now);
+                link.ends[side].measure(sends, hears, servers, now);
                 if link.is_cut || sends {
                     is_busy |= link.carry(side, servers, rngs);
                 }
@@ -192,7 +193,7 @@ impl Connection {
         let mut rest = &sent[..];
         while let Some((to, frame)) = end.tap.next_frame(&mut rest).expect("well formed") {
             let message = wiretap::as_message(receiver, to, &frame);
-            tap.hear(&message, (end.server, end.boot), now)?;
+            tap.hear(&message, end.server, end.boot, now)?;
         }
         let latency = servers[end.server].latency + servers[other].latency;
         end.delayed.push_back((now.after(latency), sent));
@@ -240,7 +241,7 @@ impl End {
     }
 
     /// Answers for its kernel, whose packets may pass in each direction.
-    fn measure(&mut self, (sends, hears): (bool, bool), servers: &mut [Server], now: Now) {
+    fn measure(&mut self, sends: bool, hears: bool, servers: &mut [Server], now: Now) {
         if hears {
             self.packet_at = now;
         }

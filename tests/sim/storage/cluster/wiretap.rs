@@ -159,7 +159,7 @@ impl Wiretap {
     }
 
     /// Takes a line or a message that a start of a server has sent.
-    pub(super) fn hear(&mut self, sent: &[u8], (server, boot): (usize, u32), now: Now) -> Checked {
+    pub(super) fn hear(&mut self, sent: &[u8], server: usize, boot: u32, now: Now) -> Checked {
         let Some((tokens, bytes, frame)) = frame_in(sent) else {
             return Ok(());
         };

@@ -16,27 +16,27 @@ use trunkline::consensus::ABSENT_WAIT;
 
 #[test]
 fn two_servers_without_a_link_do_not_both_rescue_the_meta_group() {
-    keeps_its_rules_in((6, 3), continues, link_is_down);
+    keeps_its_rules_in(6, 3, continues, link_is_down);
 }
 
 #[test]
 fn a_mirror_that_lost_its_server_reports_what_its_origin_has_dropped() {
-    keeps_its_rules_in((6, 3), |_| {}, mirror_is_wiped);
+    keeps_its_rules_in(6, 3, |_| {}, mirror_is_wiped);
 }
 
 #[test]
 fn a_torn_write_costs_one_wait_and_its_report_is_withdrawn() {
-    keeps_its_rules_in((6, 3), |_| {}, power_cut_tears_a_write);
+    keeps_its_rules_in(6, 3, |_| {}, power_cut_tears_a_write);
 }
 
 #[test]
 fn a_replica_that_returns_after_a_restart_withdraws_the_loss() {
-    keeps_its_rules_in((2, 5), continues, witness_returns);
+    keeps_its_rules_in(2, 5, continues, witness_returns);
 }
 
 #[test]
 fn the_archive_names_the_messages_of_a_stream_that_lost_its_only_server() {
-    keeps_its_rules_in((3, 3), |plan| plan.replicas = 1, archived_stream_is_wiped);
+    keeps_its_rules_in(3, 3, |plan| plan.replicas = 1, archived_stream_is_wiped);
 }
 
 fn continues(plan: &mut Plan) {

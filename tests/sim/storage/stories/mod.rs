@@ -63,7 +63,8 @@ fn keeps_its_rules(story: impl AsyncFn(App) -> Checked + Copy + 'static) {
 
 /// For stories that last minutes, or need another cluster.
 fn keeps_its_rules_in(
-    (seeds, servers): (u64, usize),
+    seeds: u64,
+    servers: usize,
     focus: fn(&mut Plan),
     story: impl AsyncFn(App) -> Checked + Copy + 'static,
 ) {

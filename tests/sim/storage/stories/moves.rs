@@ -17,27 +17,27 @@ use trunkline::consensus::Peer;
 
 #[test]
 fn a_majority_that_is_cut_off_at_the_end_of_a_move_keeps_its_messages() {
-    keeps_its_rules_in((4, 5), |_| {}, majority_is_cut_off);
+    keeps_its_rules_in(4, 5, |_| {}, majority_is_cut_off);
 }
 
 #[test]
 fn removing_the_target_of_a_move_keeps_the_messages_of_its_source() {
-    keeps_its_rules_in((4, 5), |plan| plan.replicas = 1, target_is_removed);
+    keeps_its_rules_in(4, 5, |plan| plan.replicas = 1, target_is_removed);
 }
 
 #[test]
 fn a_rolling_restart_without_volumes_waits_for_a_move() {
-    keeps_its_rules_in((4, 4), |_| {}, servers_are_replaced);
+    keeps_its_rules_in(4, 4, |_| {}, servers_are_replaced);
 }
 
 #[test]
 fn a_departing_replica_that_returns_empty_is_not_current() {
-    keeps_its_rules_in((2, 4), |_| {}, departing_server_is_wiped);
+    keeps_its_rules_in(2, 4, |_| {}, departing_server_is_wiped);
 }
 
 #[test]
 fn a_distant_server_becomes_a_voter_under_load() {
-    keeps_its_rules_in((2, 4), |_| {}, target_is_distant);
+    keeps_its_rules_in(2, 4, |_| {}, target_is_distant);
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn streams_can_grow_beside_servers_with_small_disks() {
         plan.small_servers = 2;
         plan.replicas = 1;
     };
-    keeps_its_rules_in((2, 4), focus, disks_are_unequal);
+    keeps_its_rules_in(2, 4, focus, disks_are_unequal);
 }
 
 /// Returns the servers of `S`, with its leader first.

@@ -15,7 +15,7 @@ use trunkline::base::clock::Now;
 
 #[test]
 fn expensive_long_outages_during_moves_lose_nothing() {
-    keeps_its_rules_in((8, 5), |_| {}, outages);
+    keeps_its_rules_in(8, 5, |_| {}, outages);
 }
 
 async fn outages(app: App) -> Checked {

@@ -72,7 +72,7 @@ fn a_fast_batch_outlasts_the_move_of_a_single_replica() {
             answers.to_string()
         })
     };
-    keeps_its_rules_in((2, 3), |plan| plan.replicas = 1, story);
+    keeps_its_rules_in(2, 3, |plan| plan.replicas = 1, story);
 }
 
 #[test]
@@ -137,14 +137,15 @@ fn interest_outlasts_stepdowns() {
 
 #[test]
 fn schedules_that_are_due_together_all_run_across_stepdowns() {
-    keeps_its_rules_in((4, 3), |_| {}, schedules_are_due);
+    keeps_its_rules_in(4, 3, |_| {}, schedules_are_due);
 }
 
 /// Runs a script on `S` without stepdowns, and on `T` with them.
 fn compare(config: &'static str, script: &[Step]) {
     let script: &'static [Step] = script.to_vec().leak();
     keeps_its_rules_in(
-        (2, 3),
+        2,
+        3,
         |_| {},
         async move |app: App| {
             app.await_health().await?;

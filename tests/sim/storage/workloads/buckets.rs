@@ -43,7 +43,9 @@ pub(super) async fn run(app: App) -> Checked {
                 70..90 => read(&app, key, app.pick(&[Way::Direct, Way::MultiLast]), direct),
                 _ => app.check_get(
                     "K",
-                    (Get::LastOf(expiring), Way::Direct, app.some_client()),
+                    Get::LastOf(expiring),
+                    Way::Direct,
+                    app.some_client(),
                     direct,
                 ),
             }

@@ -134,7 +134,7 @@ impl Outboxes {
         }
         let is_refused = before > BYTES_MAX && !has_reply_in_payload(message.subject);
         let bytes = self.sinks.open_batch(slot).push(message, is_refused);
-        self.record_sink_arrivals(slot, sender, (1, bytes));
+        self.record_sink_arrivals(slot, sender, 1, bytes);
         true
     }
 
@@ -151,16 +151,17 @@ impl Outboxes {
     pub(in crate::router) fn deliver_publish_batch_to_sink(
         &mut self,
         slot: Slot,
-        (key, sender): (u64, Sender),
+        key: u64,
+        sender: Sender,
         batch: PublishBatch<'_>,
     ) {
         let bytes = self.sinks.open_batch(slot).extend(key, sender, batch);
-        self.record_sink_arrivals(slot, sender, (batch.places.len(), bytes));
+        self.record_sink_arrivals(slot, sender, batch.places.len(), bytes);
     }
 
     /// Accounts for messages queued in a sink, and schedules its session.
     #[inline]
-    fn record_sink_arrivals(&mut self, slot: Slot, sender: Sender, (count, bytes): (usize, usize)) {
+    fn record_sink_arrivals(&mut self, slot: Slot, sender: Sender, count: usize, bytes: usize) {
         self.sinks.arrived += count as u64;
         let Sinks {
             by_slot, unread, ..

@@ -54,9 +54,11 @@ impl Filter {
         let sid = move |is_parent| {
             delivery::sid(
                 pattern,
-                (self.options, self.queued),
+                self.options,
+                self.queued,
                 self.identifier,
-                (self.number, is_parent),
+                self.number,
+                is_parent,
             )
         };
         topic::patterns(pattern).zip([false, true].into_iter().map(sid))
@@ -184,7 +186,8 @@ impl FilterSet {
     pub(super) fn suspend(
         &mut self,
         user: &mut ConnectedUser,
-        (group, pattern): (&[u8], &[u8]),
+        group: &[u8],
+        pattern: &[u8],
         first_number: u32,
         context: &mut Context<'_>,
     ) -> bool {

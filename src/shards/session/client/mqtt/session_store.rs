@@ -487,14 +487,16 @@ impl Device {
                 match grant.0.filter(|_| self.spread.is_some()) {
                     Some(grant) => self.handle_spread_grant(
                         user,
-                        (index, grant),
+                        index,
+                        grant,
                         (has_session, scans),
                         subscriptions,
                         context,
                     ),
                     None => self.handle_single_store_grant(
                         user,
-                        (has_session, scans),
+                        has_session,
+                        scans,
                         subscriptions,
                         context,
                     ),
@@ -542,7 +544,8 @@ impl Device {
     fn handle_single_store_grant(
         &mut self,
         user: &mut ConnectedUser,
-        (has_session, scans): (bool, u32),
+        has_session: bool,
+        scans: u32,
         subscriptions: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {

@@ -128,7 +128,8 @@ impl Device {
     pub(super) fn handle_spread_grant(
         &mut self,
         user: &mut ConnectedUser,
-        (index, grant): (u8, Grant<'_>),
+        index: u8,
+        grant: Grant<'_>,
         (has_session, scans): (bool, u32),
         subscriptions: &[u8],
         context: &mut Context<'_>,

@@ -64,7 +64,7 @@ impl Device {
                 ..own.subscription()
             };
             let pending = Pending::now(Answer::CaughtUp, 0, Reason::SUCCESS);
-            self.ask_to_subscribe(user, (To::ALL, subscription), true, pending, context)?;
+            self.ask_to_subscribe(user, To::ALL, subscription, true, pending, context)?;
         }
         Ok(())
     }
@@ -88,7 +88,8 @@ impl Device {
     fn ask_to_subscribe(
         &mut self,
         user: &mut ConnectedUser,
-        (to, mut subscription): (To<'_>, Subscription<'_>),
+        to: To<'_>,
+        mut subscription: Subscription<'_>,
         wants_retained: bool,
         pending: Pending,
         context: &mut Context<'_>,
@@ -139,7 +140,7 @@ impl Device {
         let added = self.add_filter(user, subscription, context);
         added.map_err(|reason| Fault(reason, "a shared subscription cannot be renewed"))?;
         let pending = Pending::now(Answer::Joined, 0, Reason::SUCCESS);
-        self.ask_to_subscribe(user, (To::ALL, subscription), false, pending, context)
+        self.ask_to_subscribe(user, To::ALL, subscription, false, pending, context)
     }
 
     /// Reports the shared subscriptions without a queue to these session stores. Repeated on each
@@ -164,7 +165,7 @@ impl Device {
                 self.join_queue(user, own.group, own.pattern, context)?;
             } else {
                 let pending = Pending::now(Answer::None, 0, Reason::SUCCESS);
-                self.ask_to_subscribe(user, (To::Stores(stores), own), false, pending, context)?;
+                self.ask_to_subscribe(user, To::Stores(stores), own, false, pending, context)?;
             }
         }
         Ok(())
@@ -318,7 +319,7 @@ impl Device {
         let is_dormant = (is_new && !group.is_empty())
             .then_some(number)
             .or(suspended_as)
-            .is_some_and(|it| self.filters.suspend(user, (group, &pattern), it, context));
+            .is_some_and(|it| self.filters.suspend(user, group, &pattern, it, context));
         let pending = Pending::now(
             Answer::Subscribed {
                 number,
@@ -333,7 +334,8 @@ impl Device {
         }
         self.ask_to_subscribe(
             user,
-            (To::ALL, subscription),
+            To::ALL,
+            subscription,
             wants_retained,
             pending,
             context,

@@ -272,13 +272,13 @@ impl Uplink {
         let old_layout = std::mem::replace(&mut self.layout, layout);
         let bytes = old_stores.iter().map(StoreChannel::waiting_bytes).sum();
         for (store, index) in old_stores.into_iter().zip(0..) {
-            self.take_along(store, (old_layout, index));
+            self.take_along(store, old_layout, index);
         }
         self.visit_connections();
         bytes
     }
 
-    fn take_along(&mut self, store: StoreChannel, (old_layout, index): (Layout, u8)) {
+    fn take_along(&mut self, store: StoreChannel, old_layout: Layout, index: u8) {
         let token_of = |(_, bytes): &(u64, Box<[u8]>)| match Request::read(&mut &bytes[..]) {
             Some(Request::Leave { token, .. }) => token,
             _ => unreachable!("only farewells are kept"),

@@ -166,7 +166,7 @@ impl Clients {
         let way = app.pick(&[Way::Api, Way::Direct]);
         // Any replica answers a direct get, with what it has.
         let is_current = way == Way::Api || app.plan.is_single();
-        app.check_get("S", (get, way, client), is_current.then_some(Rule::Found));
+        app.check_get("S", get, way, client, is_current.then_some(Rule::Found));
     }
 
     /// While a stream moves, two hosts subscribe for it. Neither counts as a responder for the
