@@ -98,7 +98,7 @@ fn check(records: &[Record]) -> Result<(), String> {
     };
     for (index, other) in others.iter().enumerate() {
         if records[..=index].contains(other) {
-            return Err("one record is named twice".to_owned());
+            return Err("the same record is specified twice".to_owned());
         }
         if other.scenario != first.scenario {
             return Err("the records have different scenarios or options".to_owned());

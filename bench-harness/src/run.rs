@@ -108,7 +108,7 @@ impl Run<'_> {
         } else if self.settings.start_at.is_some() {
             Some("it also serves the other processes of a run with --start-at")
         } else if counts.disconnects > 0 {
-            Some("clients have changed servers")
+            Some("clients reconnected to other servers")
         } else if self.scenario.jetstream.is_some() && self.target.api_prefix != API_PREFIX {
             Some("the streams may be in another JetStream domain")
         } else if has_unnamed && self.scenario.jetstream.is_some() {
@@ -129,7 +129,7 @@ impl Run<'_> {
         match disk::measure(directory) {
             Ok(disk) => (Some(disk), None),
             Err(error) => {
-                let reason = format!("the disk's flush time is not shown: {error}");
+                let reason = format!("the disk's fsync time is not shown: {error}");
                 (None, Some(reason))
             }
         }

@@ -80,8 +80,8 @@ pub(super) fn check_distinct<'a>(mut names: impl Iterator<Item = &'a str>) -> Re
     match names.find(|name| !seen.insert(*name)) {
         None => Ok(()),
         Some(name) => Err(failure(format!(
-            "{name} is named twice. To compare two builds of one server, use `compare --baseline`, \
-             or give them different names in a file for --servers"
+            "{name} is specified twice. To compare two builds of one server, use `compare \
+             --baseline`, or give them different names in a file for --servers"
         ))),
     }
 }
@@ -156,7 +156,7 @@ const CLUSTER_SIZE_MAX: i64 = 100;
 fn pair<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
     text.split_once('=').ok_or_else(|| {
         failure(format!(
-            "--{option} {text}: write the server's name, = and the rest, as in --{option} nats-server=…"
+            "--{option} {text}: expected NAME=VALUE, as in --{option} nats-server=…"
         ))
     })
 }

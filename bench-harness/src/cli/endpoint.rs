@@ -115,9 +115,12 @@ impl Endpoint {
             servers.append(&mut down);
         }
         for Target { address, .. } in &down {
-            eprintln!("trunkline-bench: warning: {address} is unreachable, and gets no clients");
+            eprintln!(
+                "trunkline-bench: warning: {address} is unreachable, so no clients will \
+                       connect to it"
+            );
         }
-        Target::of_cluster(servers).ok_or_else(|| failure("--server names no server"))
+        Target::of_cluster(servers).ok_or_else(|| failure("--server contains no address"))
     }
 
     fn urls<'a>(&'a self, context: &'a Context) -> Vec<&'a str> {

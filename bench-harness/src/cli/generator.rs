@@ -48,7 +48,7 @@ impl FromStr for Cores {
         cores
             .collect::<Result<_, _>>()
             .map(Cores)
-            .map_err(|_| "write numbers of cores, such as 1 or 1,2, or none".to_owned())
+            .map_err(|_| "expected core numbers, such as 1 or 1,2, or none".to_owned())
     }
 }
 

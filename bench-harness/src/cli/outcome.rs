@@ -191,18 +191,18 @@ fn stored(record: &Record, work: Work) -> String {
     match (record.scenario.verify, work) {
         (true, Work::Get) => format!("{many} values: each is that of its key"),
         (true, Work::Put) => {
-            format!("{many} acknowledged puts, read again: each key has its last value")
+            format!("{many} acknowledged puts, read back: each key has its last value")
         }
         (true, _) => format!(
-            "{many} acknowledged messages, read again: each is stored once, in order, undamaged"
+            "{many} acknowledged messages, read back: each is stored once, in order, undamaged"
         ),
-        (false, _) => format!("{many} answers counted; the streams were not read"),
+        (false, _) => format!("{many} responses counted; the streams were not read"),
     }
 }
 
 fn disk(disk: &Disk) -> String {
     format!(
-        "  disk        a flush takes {}, the slowest took {}\n",
+        "  disk        an fsync takes {}, the slowest took {}\n",
         time(disk.flush_ns as f64),
         time(disk.flush_slowest_ns as f64)
     )

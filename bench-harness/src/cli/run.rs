@@ -183,7 +183,7 @@ fn start_time(text: &str) -> Result<SystemTime, String> {
     let time = time.map_err(|_| "write Unix seconds, or a time such as 2027-01-04T12:00:00Z")?;
     let wait = time.duration_since(Timestamp::now());
     if wait.is_negative() {
-        return Err("this time has passed".to_owned());
+        return Err("this time is in the past".to_owned());
     }
     if wait.as_hours() >= 24 {
         return Err("this time is more than a day away".to_owned());

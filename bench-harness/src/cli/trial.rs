@@ -287,7 +287,7 @@ pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
     for name in std::iter::once(&rounds.first).chain(&rounds.against) {
         if table.named(name)?.wire() != Protocol::Mqtt {
             return Err(failure(format!(
-                "{name} does not speak MQTT: use a server such as nats-server-mqtt"
+                "{name} does not support MQTT: use a server such as nats-server-mqtt"
             )));
         }
     }

@@ -185,7 +185,7 @@ impl Work<'_> {
                 self.case(&scenario, &able);
             }
             None => self.warnings.push(format!(
-                "{}: too slow for a common rate, so there is only saturation",
+                "{}: too slow for a common rate, so only saturation is measured",
                 scenario.name
             )),
         }

@@ -106,10 +106,7 @@ fn flush(case: &Case) -> String {
         .filter_map(|record| Some(record.disk?.flush_ns as f64))
         .collect();
     Spread::of(&flushes).map_or_else(String::new, |flush| {
-        format!(
-            ", a flush of the disk takes {}",
-            quantity::time(flush.median)
-        )
+        format!(", an fsync takes {}", quantity::time(flush.median))
     })
 }
 

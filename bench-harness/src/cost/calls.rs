@@ -139,7 +139,7 @@ impl CallCounter {
                 _ => {}
             }
             if self.perf.try_wait()?.is_some() || begun.elapsed() > RESPONSE_TIMEOUT {
-                return Err(io::Error::other("`perf stat` does not answer"));
+                return Err(io::Error::other("`perf stat` is not responding"));
             }
             thread::sleep(Duration::from_micros(200));
         }
@@ -151,11 +151,11 @@ impl CallCounter {
             .lines()
             .map(str::trim)
             .find(|line| !line.is_empty())
-            .unwrap_or("it said nothing")
+            .unwrap_or("no output")
             .to_owned();
         format!(
-            "`perf stat` may not count here ({first}); it needs root and tracefs \
-             (`mount -t tracefs tracefs /sys/kernel/tracing`)"
+            "`perf stat` is not allowed to count here ({first}); it needs root and tracefs (`mount \
+             -t tracefs tracefs /sys/kernel/tracing`)"
         )
     }
 

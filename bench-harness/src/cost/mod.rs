@@ -171,7 +171,7 @@ impl Usage {
     fn read(directory: &Path) -> io::Result<Usage> {
         let stat = fs::read_to_string(directory.join("stat"))?;
         let (user_ticks, system_ticks) =
-            ticks(&stat).ok_or_else(|| io::Error::other("/proc/PID/stat has an unknown form"))?;
+            ticks(&stat).ok_or_else(|| io::Error::other("/proc/PID/stat has an unknown format"))?;
         let mut threads = BTreeMap::new();
         for entry in fs::read_dir(directory.join("task"))? {
             let entry = entry?;

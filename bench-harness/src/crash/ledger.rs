@@ -136,14 +136,14 @@ impl<'a, 'b> Comparison<'a, 'b> {
         if std::mem::replace(&mut self.found[publisher][place], true) {
             self.verdict.duplicated += 1;
             return self.show(format!(
-                "{} is stored again as sequence {sequence}",
+                "{} was stored a second time as sequence {sequence}",
                 message()
             ));
         }
         if place.saturating_add(self.overtaking) < self.above[publisher] {
             self.verdict.disordered += 1;
             self.show(format!(
-                "{} comes after a later one, as sequence {sequence}",
+                "{} is out of order, at sequence {sequence}",
                 message()
             ));
         }

@@ -297,7 +297,7 @@ impl Killer<'_> {
             if let Some(status) = server.ended() {
                 let number = position + 1;
                 let log = server.log();
-                let fault = format!("server {number} has ended ({status}). Its output:\n{log}");
+                let fault = format!("server {number} exited ({status}). Its output:\n{log}");
                 self.report.faults.push(fault);
             }
         }
@@ -380,7 +380,7 @@ impl Killer<'_> {
         let begun = Instant::now();
         while !self.is_all_acknowledged() {
             if begun.elapsed() > RESPONSE_TIMEOUT {
-                self.record_failure("messages stay without an acknowledgement".to_owned());
+                self.record_failure("some messages were never acknowledged".to_owned());
                 break;
             }
             thread::sleep(TICK);
@@ -423,7 +423,9 @@ impl Killer<'_> {
             let fault = match counts.collect::<Result<Vec<u64>, _>>() {
                 Ok(counts) if counts.iter().all(|count| *count == counts[0]) => return Ok(()),
                 Ok(counts) => format!("the replicas differ: they have {counts:?} messages"),
-                Err(error) => format!("a server does not show its messages in /jsz: {error}"),
+                Err(error) => {
+                    format!("a server does not report its message count in /jsz: {error}")
+                }
             };
             if begun.elapsed() > RESPONSE_TIMEOUT {
                 self.record_failure(fault);

@@ -108,23 +108,23 @@ impl fmt::Display for LoadError {
                 waited_s,
             } => write!(
                 f,
-                "the server at {address} accepted the connection, but sent no {protocol} answer within {waited_s} s. \
-                 Does it speak another protocol, or TLS?"
+                "the server at {address} accepted the connection, but sent no {protocol} response \
+                 within {waited_s} s. Does it use another protocol, or TLS?"
             ),
             LoadError::Tls { address, source } => write!(
                 f,
-                "the TLS handshake with {address} failed: {source}. Check the server's certificate, and the authority (--tlsca)"
+                "the TLS handshake with {address} failed: {source}. Check the server's certificate, and the CA (--tlsca)"
             ),
             LoadError::Unanswered {
                 address, protocol, ..
             } => write!(
                 f,
-                "the server at {address} closed the connection without a {protocol} answer. Check the address and the \
-                 protocol. The server's log may say more"
+                "the server at {address} closed the connection without a {protocol} response. \
+                 Check the address and the protocol. The server's log may say more"
             ),
             LoadError::Refused { address, said } => write!(
                 f,
-                "the server at {address} refused the connection: {said}{}",
+                "the server at {address} rejected the connection: {said}{}",
                 if said.to_lowercase().contains("auth") {
                     ". Check user, password, token, nkey or credentials"
                 } else {

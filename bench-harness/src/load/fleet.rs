@@ -122,7 +122,7 @@ impl<'a, W: Wire> Fleet<'a, W> {
         specs: &[Spec],
         stop: &'a AtomicBool,
     ) -> Result<Self, Box<dyn Error>> {
-        let mut poll = Poll::new().map_err(machine("make an epoll"))?;
+        let mut poll = Poll::new().map_err(machine("create an epoll instance"))?;
         let opened = connect::open_all(&mut poll, target, specs, stop)?;
         Ok(Fleet {
             poll,

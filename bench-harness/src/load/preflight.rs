@@ -48,7 +48,7 @@ pub(super) fn check_protocol<W: Wire>(
     let is_nats = |server: &Target| server.protocol == Protocol::Nats;
     if !target.others.is_empty() && !target.servers().all(is_nats) {
         return Err(LoadError::Settings(
-            "only NATS servers can be loaded as a cluster. Name one server".to_owned(),
+            "only NATS servers can be benchmarked as a cluster. Specify one server".to_owned(),
         ));
     }
     match (scenario.exchange, scenario.sharing) {
@@ -79,7 +79,7 @@ pub(super) fn check_role(scenario: &Scenario, settings: &Settings) -> Result<(),
 
 /// Opens one connection, to find errors before the load begins.
 pub(super) fn greet<W: Wire>(target: &Target) -> Result<Greeting, LoadError> {
-    let mut poll = Poll::new().map_err(machine("make an epoll"))?;
+    let mut poll = Poll::new().map_err(machine("create an epoll instance"))?;
     let spec = Spec::single("greeting", Arc::default());
     let never = AtomicBool::new(false);
     let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never)?;

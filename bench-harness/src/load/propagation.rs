@@ -50,7 +50,7 @@ fn wait_for_all(
     let count = clients.len();
     let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
     let mut missing: BTreeSet<(usize, usize)> = pairs.filter(|(from, to)| from != to).collect();
-    let overdue = "messages do not get from each server to each other one. Are they one cluster?";
+    let overdue = "messages are not routed between all servers. Are they in the same cluster?";
     repeat(overdue, within, stop, || {
         for &(from, to) in &missing {
             clients[from].publish(subject(to).as_bytes(), None, &from.to_le_bytes());

@@ -40,7 +40,7 @@ impl<W: Wire> SingleClient<W> {
         name: &str,
         patterns: impl Into<Arc<Vec<String>>>,
     ) -> Result<Self, LoadError> {
-        let mut poll = Poll::new().map_err(machine("make an epoll"))?;
+        let mut poll = Poll::new().map_err(machine("create an epoll instance"))?;
         let spec = Spec::single(name, patterns.into());
         let never = AtomicBool::new(false);
         let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never)?;

@@ -111,7 +111,7 @@ impl Summary<'_> {
     fn stall(&self) -> Option<String> {
         let stalled_s = seconds(self.stalled_ns?);
         Some(format!(
-            "the server received and delivered nothing for {stalled_s} s, so the run was ended"
+            "the server received and delivered nothing for {stalled_s} s, so the run was aborted"
         ))
     }
 
@@ -161,8 +161,9 @@ impl Summary<'_> {
                     generator.busiest_thread * 100.0
                 ),
                 Rate::PerSecond(_) => format!(
-                    "1 of 100 messages was sent {} us or more too late, and not because of the server. The corrected latency \
-                     includes this delay. Give the load generator more threads, or cores of its own (`--pin`)",
+                    "1 in 100 messages was sent at least {} us late, and not because of the \
+                     server. The corrected latency includes this delay. Give the load generator \
+                     more threads, or cores of its own (`--pin`)",
                     lag_p99_ns(results) / 1000
                 ),
             });
@@ -170,8 +171,8 @@ impl Summary<'_> {
         let Counts { unsent, early, .. } = self.recorder.counts();
         if unsent > 0 {
             warnings.push(format!(
-                "{unsent} messages were never sent, because the server did not keep up with the rate. They are missing in \
-                 the latency. Use a lower rate"
+                "{unsent} messages were never sent, because the server did not keep up with the \
+                 rate. They are not included in the latency. Use a lower rate"
             ));
         }
         let kept_up = results
@@ -190,7 +191,7 @@ impl Summary<'_> {
                 .iter()
                 .map(|it| it.counters.counts.disconnects)
                 .sum();
-            warnings.push(format!("{count} connections broke. One of them: {reason}"));
+            warnings.push(format!("{count} connections failed. For example: {reason}"));
         }
         if early > 0 {
             warnings.push(format!(

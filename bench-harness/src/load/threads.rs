@@ -69,7 +69,7 @@ impl LoadThreads {
         plan: ThreadPlan,
         reports: Sender<Report>,
     ) -> Result<(), LoadError> {
-        let poll = Poll::new().map_err(machine("make an epoll"))?;
+        let poll = Poll::new().map_err(machine("create an epoll instance"))?;
         let waker = Waker::new(poll.registry(), Token(plan.specs.len()))
             .map_err(machine("make a wake-up"))?;
         let (commands, received) = mpsc::channel();

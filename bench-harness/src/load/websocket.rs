@@ -108,7 +108,7 @@ impl WebSocket {
         if is_refused || self.head.len() > RESPONSE_BYTES_MAX {
             let said = String::from_utf8_lossy(&self.head);
             return Err(io::Error::other(format!(
-                "no WebSocket, but {:.60}",
+                "expected a WebSocket upgrade, got {:.60}",
                 said.trim()
             )));
         }

@@ -50,7 +50,7 @@ impl Baseline {
             .find(|(_, count)| !count.is_finite() || **count <= 0.0);
         match bad {
             Some((name, count)) => Err(in_file(&format!(
-                "{count} is no count of instructions for {name}"
+                "{count} is not a valid instruction count for {name}"
             ))),
             None => Ok(Some(baseline)),
         }
@@ -113,7 +113,7 @@ impl Update<'_> {
             return Ok(baseline);
         }
         Err(MicroError::new(format!(
-            "nothing was written: these have risen by more than 3 %, and nobody says why:\n{}\n\
+            "nothing was written: these counts rose by more than 3 %, with no reason given:\n{}\n\
              If it is worth it: --update --because \"a sentence for the reader of the baseline\"",
             unexplained.join("\n")
         )))
@@ -133,8 +133,8 @@ impl Update<'_> {
         if !differences.is_empty() {
             if !self.is_whole {
                 return Err(MicroError::new(format!(
-                    "nothing was written: the baseline is of other circumstances ({}), so that it can only be replaced \
-                     as a whole: leave out the names of benchmarks",
+                    "nothing was written: the baseline was recorded in a different environment \
+                     ({}), so it can only be replaced as a whole: omit the benchmark names",
                     differences.join("; ")
                 )));
             }
@@ -277,8 +277,8 @@ mod tests {
             toml::to_string(&baseline(&[("a", 7.5)])).expect("text")
         );
         for (from, to, expected) in [
-            ("7.5", "0.0", "0 is no count"),
-            ("7.5", "nan", "NaN is no count"),
+            ("7.5", "0.0", "0 is not a valid instruction count"),
+            ("7.5", "nan", "NaN is not a valid instruction count"),
             ("7.5", "\"many\"", "expected f64"),
             ("target", "traget", "unknown field `traget`"),
         ] {

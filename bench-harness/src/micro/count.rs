@@ -105,7 +105,7 @@ fn read(output: &str) -> Result<Vec<Count>, MicroError> {
     for line in output.lines().filter(|line| line.starts_with('{')) {
         let summary: Summary = serde_json::from_str(line).map_err(|error| {
             MicroError::new(format!(
-                "a line of gungraun's summary is not understood: {error}\n{line}"
+                "cannot parse a line of gungraun's summary: {error}\n{line}"
             ))
         })?;
         let count = counted(summary)?;
@@ -186,7 +186,7 @@ mod tests {
                 summary("parse", "a", "{}").replace("Ir", "Dr"),
                 "no instructions",
             ),
-            (summary("parse", "a", "{").to_owned(), "not understood"),
+            (summary("parse", "a", "{").to_owned(), "cannot parse a line"),
             (
                 summary("parse", "a", "{}").replace(r#""a""#, "null"),
                 "no id",

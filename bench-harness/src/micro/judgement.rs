@@ -157,8 +157,9 @@ impl fmt::Display for Judgement {
         if !self.differences.is_empty() {
             return writeln!(
                 f,
-                "No verdict: the baseline is of other circumstances ({}). `--update` counts it anew; to judge a change \
-                 here, write a baseline before it with `--update --baseline FILE` and compare with `--baseline FILE`.",
+                "No verdict: the baseline was recorded in a different environment ({}). `--update` \
+                 records it again; to judge a change here, write a baseline before it with \
+                 `--update --baseline FILE` and compare with `--baseline FILE`.",
                 self.differences.join("; ")
             );
         }
@@ -186,7 +187,7 @@ impl fmt::Display for Judgement {
         if better > 0 {
             writeln!(
                 f,
-                "{} over 3 % cheaper than the baseline. To hold on to that: `trunkline-bench micro --update`.",
+                "{} over 3 % cheaper than the baseline. To record the improvement: `trunkline-bench micro --update`.",
                 are(better)
             )?;
         }

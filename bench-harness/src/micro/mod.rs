@@ -124,7 +124,7 @@ fn sentence(text: &str) -> Result<String, MicroError> {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     if text.split(' ').count() < 3 {
         return Err(MicroError::new(
-            "--because wants a sentence: what got more expensive, and what for".to_owned(),
+            "--because needs a sentence: what became more expensive, and why".to_owned(),
         ));
     }
     Ok(text)

@@ -55,7 +55,7 @@ impl Toolbox {
                 valgrind,
             });
         }
-        missing.push("scripts/micro installs what is missing and goes on".to_owned());
+        missing.push("scripts/micro installs the missing tools and continues".to_owned());
         Err(MicroError::new(missing.join("\n")))
     }
 

@@ -215,7 +215,7 @@ impl fmt::Display for ReportError {
             ),
             ReportError::SameFile { path } => write!(
                 out,
-                "{} is named twice: use another file for each format",
+                "{} is specified twice: use a different file for each format",
                 path.display()
             ),
             ReportError::Write { path, error } => {

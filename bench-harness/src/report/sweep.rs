@@ -121,7 +121,7 @@ fn rate_conclusion(sweep: &Sweep) -> (bool, String) {
     match sweep.points.iter().find(|it| it.rate_per_s > Some(highest)) {
         None => text += " No higher rate was tried.",
         Some(next) if next.records.iter().any(is_limited) => {
-            text += " Above it, the load generator was a limit, so the server may take more.";
+            text += " Above it, the load generator was a limit, so the server may sustain more.";
         }
         Some(_) => {}
     }

@@ -132,12 +132,12 @@ impl Scenario {
         within("filters", jetstream.filters, 0, FILTERS_MAX)?;
         range("id_share", jetstream.id_share, 0.0, 1.0)?;
         if self.exchange != jetstream.exchange() {
-            return fault("jetstream", "does not fit `exchange`");
+            return fault("jetstream", "is incompatible with `exchange`");
         }
         self.check_roles(jetstream)?;
         self.check_filters(jetstream)?;
         if self.sharing != Sharing::All {
-            return fault("sharing", "has no meaning for streams; leave it out");
+            return fault("sharing", "does not apply to streams; remove it");
         }
         if self.subjects.count < jetstream.streams {
             return fault(
@@ -151,7 +151,7 @@ impl Scenario {
         if self.subjects.wildcard_share > 0.0 {
             return fault(
                 "subjects.wildcard_share",
-                "has no meaning for streams; leave it out",
+                "does not apply to streams; remove it",
             );
         }
         if jetstream.work.has_buckets() {
@@ -167,7 +167,7 @@ impl Scenario {
         let lack = match filters {
             0 => return Ok(()),
             _ if jetstream.work.is_answered() => {
-                "this work has no consumers; leave it out".to_owned()
+                "this workload has no consumers; remove it".to_owned()
             }
             _ if self.subjects.name.is_some() => {
                 "there is only one `subject`; use `subjects`".to_owned()
@@ -187,10 +187,10 @@ impl Scenario {
 
     fn check_keys(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
         if jetstream.id_share > 0.0 {
-            return fault("id_share", "has no meaning for keys; leave it out");
+            return fault("id_share", "does not apply to keys; remove it");
         }
         if self.subjects.name.is_some() {
-            return fault("subjects.name", "has no meaning for keys; use `subjects`");
+            return fault("subjects.name", "does not apply to keys; use `subjects`");
         }
         if jetstream.work == Work::Get || self.publishers == 1 {
             return Ok(());
@@ -221,7 +221,7 @@ impl Scenario {
                 0 => Ok(()),
                 some => fault(
                     "subscribers",
-                    format!("is {some}, but streams answer here; leave it out"),
+                    format!("is {some}, but the streams send the replies here; remove it"),
                 ),
             };
         }
@@ -250,7 +250,7 @@ impl Scenario {
             Rate::Saturate => Ok(()),
             Rate::PerSecond(_) => fault(
                 "rate",
-                "has no meaning here: subscribers read as fast as they can; leave it out",
+                "does not apply here: subscribers read as fast as they can; remove it",
             ),
         }
     }
@@ -386,8 +386,8 @@ impl Scenario {
             return fault(
                 "verify",
                 format!(
-                    "must follow {publishers} publishers at each of {subscribers} subscribers, but {TRACKS_MAX} \
-                     pairs are the limit. Use fewer connections, or turn `verify` off"
+                    "must follow {publishers} publishers at each of {subscribers} subscribers, but \
+                     {TRACKS_MAX} pairs is the maximum. Use fewer connections, or turn `verify` off"
                 ),
             );
         }
@@ -404,8 +404,8 @@ impl Scenario {
             fault(
                 "subjects.count",
                 format!(
-                    "needs {subscriptions} subscriptions, but {SUBSCRIPTIONS_MAX} are the limit. Use fewer subjects or \
-                     subscribers, `dealt` sharing, or `wildcard_share = 1`"
+                    "needs {subscriptions} subscriptions, but {SUBSCRIPTIONS_MAX} is the maximum. \
+                     Use fewer subjects or subscribers, `dealt` sharing, or `wildcard_share = 1`"
                 ),
             )
         } else {

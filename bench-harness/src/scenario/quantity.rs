@@ -129,7 +129,7 @@ impl FromStr for Rate {
         }
         scaled(text, &DECIMAL)
             .map(Rate::PerSecond)
-            .map_err(|_| format!("`{text}` is not a rate: write messages a second (100k) or max"))
+            .map_err(|_| format!("`{text}` is not a rate: write messages per second (100k) or max"))
     }
 }
 
@@ -146,7 +146,7 @@ impl FromStr for Pick {
             None if text == "own" => Ok(Pick::Own),
             None if text == "uniform" => Ok(Pick::Uniform),
             _ => Err(format!(
-                "`{text}` is no way to pick subjects: write in-turn, own, uniform or zipf:1.1"
+                "`{text}` is not a subject distribution: write in-turn, own, uniform or zipf:1.1"
             )),
         }
     }
@@ -166,7 +166,7 @@ impl FromStr for Sharing {
             None if text == "all" => Ok(Sharing::All),
             None if text == "dealt" => Ok(Sharing::Dealt),
             _ => Err(format!(
-                "`{text}` is no way to share messages: write all, dealt or groups:2"
+                "`{text}` is not a sharing mode: write all, dealt or groups:2"
             )),
         }
     }
@@ -185,7 +185,7 @@ impl FromStr for Work {
             "put" => Ok(Work::Put),
             "get" => Ok(Work::Get),
             _ => Err(format!(
-                "`{text}` is no work for streams: write publish, fetch, consume, live, queue, put or get"
+                "`{text}` is not a stream workload: write publish, fetch, consume, live, queue, put or get"
             )),
         }
     }
@@ -199,7 +199,7 @@ impl FromStr for Ack {
             "none" => Ok(Ack::None),
             "explicit" => Ok(Ack::Explicit),
             _ => Err(format!(
-                "`{text}` is no way to acknowledge: write none or explicit"
+                "`{text}` is not an ack policy: write none or explicit"
             )),
         }
     }
@@ -212,7 +212,9 @@ impl FromStr for Storage {
         match text {
             "file" => Ok(Storage::File),
             "memory" => Ok(Storage::Memory),
-            _ => Err(format!("`{text}` is no storage: write file or memory")),
+            _ => Err(format!(
+                "`{text}` is not a storage type: write file or memory"
+            )),
         }
     }
 }

@@ -438,7 +438,7 @@ impl fmt::Display for StartError {
             }
             StartError::Ended { name, status, log } => write!(
                 formatter,
-                "{name} ended at once ({status}). Its output:\n{}",
+                "{name} exited immediately ({status}). Its output:\n{}",
                 quoted(log)
             ),
             StartError::Silent {

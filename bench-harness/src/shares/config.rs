@@ -33,7 +33,7 @@ impl FromStr for ExtraConfig {
     fn from_str(text: &str) -> Result<ExtraConfig, String> {
         let (place, settings) = text
             .split_once('=')
-            .ok_or("write a block, = and its settings, as in cluster=\"pool_size: 8\"")?;
+            .ok_or("expected BLOCK=SETTINGS, as in cluster=\"pool_size: 8\"")?;
         let (server, block) = match place.split_once(':') {
             Some((server, block)) => (Some(server.to_owned()), block),
             None => (None, place),

@@ -63,10 +63,10 @@ fn messages(
     };
     let record = run.measure(&mut |_| {}, stop)?.record;
     if !record.verdict.is_clean() {
-        return Err(format!("verification has failed: {}", record.verdict).into());
+        return Err(format!("verification failed: {}", record.verdict).into());
     }
     if record.delivered.messages == 0 {
-        return Err("no message has arrived".into());
+        return Err("no message was received".into());
     }
     Ok(ShareSample {
         per_s: record.delivered.messages_per_s,
@@ -106,4 +106,4 @@ fn connections(count: usize, site: &Site, stop: &AtomicBool) -> Taken {
     })
 }
 
-const ENDED: &str = "a server has ended";
+const ENDED: &str = "a server exited";

@@ -40,7 +40,9 @@ pub(super) fn during<T>(
         if !measurement.verdict.is_clean() {
             return Err(format!("messages of the bystanders: {}", measurement.verdict).into());
         }
-        let histograms = measurement.latency.ok_or("the bystanders got no message")?;
+        let histograms = measurement
+            .latency
+            .ok_or("the bystanders received no messages")?;
         Ok((result, histograms.latency().corrected.p99_ns as f64))
     })
 }

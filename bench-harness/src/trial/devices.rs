@@ -15,7 +15,7 @@ use std::error::Error;
 use std::iter::repeat_n;
 use std::time::{Duration, Instant};
 
-const CPU: Metric = Metric::new("cpu_ns", "CPU in each second");
+const CPU: Metric = Metric::new("cpu_ns", "CPU per second");
 pub(super) const MEMORY: Metric = Metric::new("memory_bytes", "memory");
 const EMPTY: Metric = Metric::new("empty_bytes", "memory without devices");
 const JOINED: Metric = Metric::new("joined_ns", "until all have subscribed");
@@ -116,7 +116,7 @@ impl Trial for Sessions {
     fn about(&self) -> String {
         let sessions = counted(self.count as usize, "persistent session");
         format!(
-            "{sessions}, each with {FILTERS} filters at QoS 1. Memory is that while they are offline."
+            "{sessions}, each with {FILTERS} filters at QoS 1. Memory is measured while they are offline."
         )
     }
 
@@ -206,6 +206,6 @@ pub(super) fn timed<T>(
     let result = work()?;
     let lasted_ns = ns_between(begun, Instant::now());
     watch.on_measurement_end();
-    let cost = watch.cost(1, None).ok_or("the server has ended")?;
+    let cost = watch.cost(1, None).ok_or("the server exited")?;
     Ok((result, lasted_ns, (cost.user_ns + cost.system_ns) as f64))
 }

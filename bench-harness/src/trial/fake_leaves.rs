@@ -45,7 +45,7 @@ impl<'a> FakeLeaves<'a> {
             served: 0,
             stop,
         };
-        all.until("the hub does not let all leaf nodes in", |all| {
+        all.until("the hub did not accept all leaf nodes", |all| {
             while all.leaves.len() < count.min(all.joined + HANDSHAKES_MAX) {
                 all.dial(hub)?;
             }
@@ -161,7 +161,7 @@ impl Leaf {
         let mut buffer = [0; 4096];
         loop {
             match self.stream.read(&mut buffer) {
-                Ok(0) => return Err("the hub has closed the connection".into()),
+                Ok(0) => return Err("the hub closed the connection".into()),
                 Ok(count) => self.unread.extend(&buffer[..count]),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(error) => return Err(error.into()),
@@ -192,7 +192,7 @@ impl Leaf {
                     self.stage = Stage::Served;
                 }
                 ("PING", _) => out += "PONG\r\n",
-                ("-ERR", _) => return Err(format!("the hub says {line}").into()),
+                ("-ERR", _) => return Err(format!("the hub sent {line}").into()),
                 _ => {}
             }
         }

@@ -16,7 +16,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const CREATED: Metric = Metric::new("created_ns", "until all are created");
-const CPU: Metric = Metric::new("cpu_ns", "CPU in each second, all servers");
+const CPU: Metric = Metric::new("cpu_ns", "CPU per second, all servers");
 const MEMORY: Metric = Metric::new("memory_bytes", "memory of a server");
 const EMPTY: Metric = Metric::new("empty_bytes", "memory of a server without streams");
 const KILLED: Metric = Metric::new("killed_ns", "until all acknowledge after kill -9");
@@ -117,7 +117,7 @@ impl Idle {
             .iter_mut()
             .for_each(ProcessMonitor::on_measurement_end);
         let cost = ServerCost::sum(watches.iter().map(|watch| watch.cost(1, None)));
-        let cost = cost.ok_or("a server has ended")?;
+        let cost = cost.ok_or("a server exited")?;
         Ok((cost.user_ns + cost.system_ns) as f64 / lasted_s)
     }
 }

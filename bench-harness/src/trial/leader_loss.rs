@@ -106,7 +106,7 @@ fn wait_for_messages(stage: &Stage<'_>, position: usize, count: u64) -> Result<(
         let state = match stage.cluster.messages_on(position) {
             Ok(stored) if stored >= count => return Ok(()),
             Ok(stored) => format!("it has {stored} of {count} messages"),
-            Err(error) => format!("its page /jsz cannot be read: {error}"),
+            Err(error) => format!("its /jsz endpoint cannot be read: {error}"),
         };
         if begun.elapsed() > CATCH_UP_WITHIN || stage.stop.load(Relaxed) {
             return Err(format!("the killed server does not catch up: {state}"));

@@ -12,7 +12,7 @@ use crate::report::quantity::counted;
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-const CPU: Metric = Metric::new("cpu_ns", "CPU in each second");
+const CPU: Metric = Metric::new("cpu_ns", "CPU per second");
 const MEMORY: Metric = Metric::new("memory_bytes", "memory");
 const EMPTY: Metric = Metric::new("empty_bytes", "memory without leaf nodes");
 const JOINED: Metric = Metric::new("joined_ns", "until all have joined");
@@ -76,7 +76,7 @@ impl Leaves {
         watch.on_measurement_start();
         leaves.idle(self.duration)?;
         watch.on_measurement_end();
-        let cost = watch.cost(1, None).ok_or("the hub has ended")?;
+        let cost = watch.cost(1, None).ok_or("the hub exited")?;
         Ok((cost.user_ns + cost.system_ns) as f64 / begun.elapsed().as_secs_f64())
     }
 

@@ -58,7 +58,7 @@ pub(super) fn repeat_until_done(
         if moved.elapsed() > SILENCE_MAX || stop.load(Relaxed) {
             let (example, _) = request(0);
             return Err(format!(
-                "only {done} of {count} requests such as {example} succeeded. The last refusal: {last_refusal}"
+                "only {done} of {count} requests such as {example} succeeded. Last error: {last_refusal}"
             )
             .into());
         }

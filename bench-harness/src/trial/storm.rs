@@ -133,10 +133,7 @@ impl Storm {
                 .for_each(ProcessMonitor::on_measurement_end);
             Ok(subscriber)
         })?;
-        values.extend(
-            self.costs(&watches, idle_bytes)
-                .ok_or("a server has ended")?,
-        );
+        values.extend(self.costs(&watches, idle_bytes).ok_or("a server exited")?);
         Ok(subscriber)
     }
 

@@ -17,9 +17,9 @@ use std::error::Error;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-const PUBLISH: Metric = Metric::new("publish_ns", "publishing, time for each message");
+const PUBLISH: Metric = Metric::new("publish_ns", "publishing, time per message");
 const PUBLISH_CPU: Metric = Metric::new("publish_cpu_ns", "CPU for that");
-const CONSUME: Metric = Metric::new("consume_ns", "consuming, time for each message");
+const CONSUME: Metric = Metric::new("consume_ns", "consuming, time per message");
 const CONSUME_CPU: Metric = Metric::new("consume_cpu_ns", "CPU for that");
 
 const CLIENT: &str = "bench";
@@ -295,17 +295,17 @@ impl<'a> Client<'a> {
 fn accepted(what: &str, error: &str) -> Outcome<()> {
     match error {
         "" => Ok(()),
-        _ => Err(format!("it refuses {what}: {error}").into()),
+        _ => Err(format!("it rejected {what}: {error}").into()),
     }
 }
 
 fn check(delivery: &Delivery, expected: u64) -> Outcome<()> {
     match delivery.sequence {
         sequence if sequence != expected => {
-            Err(format!("message {sequence} has come in place of {expected}").into())
+            Err(format!("message {sequence} was delivered instead of {expected}").into())
         }
         _ if delivery.data != payload(expected) => {
-            Err(format!("message {expected} has another payload").into())
+            Err(format!("message {expected} has the wrong payload").into())
         }
         _ => Ok(()),
     }

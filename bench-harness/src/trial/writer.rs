@@ -157,7 +157,7 @@ impl<'a> Writer<'a> {
             let waited_s = since.elapsed().as_secs();
             let refusal = &self.refusal;
             return Err(format!(
-                "the stream acknowledged nothing for {waited_s} s. Its last refusal: {refusal}"
+                "the stream acknowledged nothing for {waited_s} s. Last error: {refusal}"
             ));
         }
         Ok(())

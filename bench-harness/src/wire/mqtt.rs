@@ -239,7 +239,7 @@ impl Mqtt {
             PINGRESP => Some(Event::Flushed),
             UNSUBACK => Some(Event::Other),
             SUBACK => self.subscribed(packet.body),
-            DISCONNECT => Some(Event::Error(b"it ends the connection (DISCONNECT)")),
+            DISCONNECT => Some(Event::Error(b"it closed the connection (DISCONNECT)")),
             _ => None,
         }
     }
@@ -270,7 +270,7 @@ impl Mqtt {
         let (id, rest) = packet.body.split_first_chunk::<2>()?;
         if rest.first().is_some_and(|reason| *reason >= FAILED) {
             return Some(Event::Error(
-                b"it refuses a message (a reason code from 0x80 on)",
+                b"it rejected a message (a reason code from 0x80 on)",
             ));
         }
         match packet.first {
@@ -285,9 +285,9 @@ impl Mqtt {
         let codes = self.after_properties(body.get(2..)?)?;
         self.subscribing = self.subscribing.saturating_sub(1);
         Some(if codes.iter().any(|code| *code >= FAILED) {
-            Event::Error(b"it refuses a subscription (SUBACK 0x80)")
+            Event::Error(b"it rejected a subscription (SUBACK 0x80)")
         } else if codes.iter().any(|code| *code < self.options.qos) {
-            Event::Error(b"it grants a subscription a lower QoS")
+            Event::Error(b"it granted a subscription a lower QoS")
         } else if self.subscribing == 0 && mem::take(&mut self.is_flush_held) {
             Event::Flushed
         } else {
@@ -359,9 +359,9 @@ impl Mqtt {
                 self.flush(out);
                 Handshake::More
             }
-            [_, 1 | 0x84] if self.options.is_version_5 => unable("does not take MQTT 5"),
-            [_, 1] => unable("does not take MQTT 3.1.1, which the load generator speaks"),
-            [_, 2] => unable("refuses clients without a client identifier"),
+            [_, 1 | 0x84] if self.options.is_version_5 => unable("does not support MQTT 5"),
+            [_, 1] => unable("does not support MQTT 3.1.1, which the load generator uses"),
+            [_, 2] => unable("rejects clients without a client identifier"),
             [_, 3 | 0x88] => unable("says that its MQTT service is unavailable. Try again later"),
             [_, 4 | 0x86] => refused("bad user name or password"),
             [_, 5 | 0x87] => refused("not authorized"),

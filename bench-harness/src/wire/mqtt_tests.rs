@@ -131,7 +131,7 @@ fn parses_each_kind_of_packet() {
         (b"\x90\x03\0\x01\0", Event::Other),
         (
             b"\x90\x03\0\x01\x80",
-            Event::Error(b"it refuses a subscription (SUBACK 0x80)"),
+            Event::Error(b"it rejected a subscription (SUBACK 0x80)"),
         ),
         (b"\xb0\x02\0\x01", Event::Other),
         (b"\xd0\0", Event::Flushed),

@@ -220,7 +220,7 @@ impl Nats {
         } else if self.greeting.is_none() {
             let nonce = info["nonce"].as_str();
             if self.credentials.signer.is_some() && nonce.is_none() {
-                let lack = "gives nothing to sign: it knows no users with nkeys or credentials files. Leave --nkey and --creds out";
+                let lack = "sent no nonce to sign: it has no users with nkeys or credentials files. Omit --nkey and --creds";
                 return Handshake::Unable(lack.to_owned());
             }
             self.connect(nonce.unwrap_or_default(), out);

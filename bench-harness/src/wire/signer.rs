@@ -74,11 +74,11 @@ fn jwt_in(text: &str) -> Option<&str> {
 fn key_in(text: &str) -> Result<KeyPair, String> {
     let mut lines = text.lines().map(str::trim);
     let key = lines.find_map(|line| KeyPair::from_seed(line).ok());
-    let key = key.ok_or("has no nkey's seed in it: a user's is a line that begins with SU")?;
+    let key = key.ok_or("contains no nkey seed: a user seed is a line that begins with SU")?;
     match key.key_pair_type() {
         KeyPairType::User => Ok(key),
         other => Err(format!(
-            "has the seed of another kind of nkey ({other:?}): a user's begins with SU"
+            "has the seed of another kind of nkey ({other:?}): a user seed begins with SU"
         )),
     }
 }
@@ -117,11 +117,11 @@ mod tests {
         let account = KeyPair::new_account().seed().unwrap();
         let both = format!("{JWT}\n{seed}");
         let faults = [
-            (Signer::of_nkey(""), "has no nkey's seed"),
+            (Signer::of_nkey(""), "contains no nkey seed"),
             (Signer::of_nkey(&account), "another kind of nkey"),
             (Signer::of_nkey(&both), "use --creds"),
             (Signer::of_credentials(&seed), "use --nkey"),
-            (Signer::of_credentials(JWT), "has no nkey's seed"),
+            (Signer::of_credentials(JWT), "contains no nkey seed"),
         ];
         for (read, expected) in faults {
             let told = read.unwrap_err();

@@ -63,7 +63,7 @@ fn a_server_that_refuses_the_password() {
         "wrong",
     ]);
     assert!(
-        text.contains("refused") && text.contains("uthorization"),
+        text.contains("rejected") && text.contains("uthorization"),
         "{text}"
     );
     assert!(!text.contains("wrong"), "the password is told: {text}");
@@ -197,7 +197,7 @@ fn a_server_that_does_not_start_is_quoted() {
         "--flags",
         "nats-server=--no-such-option",
     ]);
-    assert!(text.contains("nats-server ended at once"), "{text}");
+    assert!(text.contains("nats-server exited immediately"), "{text}");
     assert!(text.contains("no-such-option"), "{text}");
 }
 
@@ -216,7 +216,7 @@ fn values_that_mean_nothing() {
             &["run", "--start", "redis", "--server", "x:1"],
             "cannot be used with",
         ),
-        (&["compare", "--against", "trunkline"], "named twice"),
+        (&["compare", "--against", "trunkline"], "specified twice"),
         (&["compare"], "--against"),
         (
             &[
@@ -232,7 +232,7 @@ fn values_that_mean_nothing() {
         ),
         (
             &["run", "--start", "redis", "--bin", "redis"],
-            "write the server's name",
+            "expected NAME=VALUE",
         ),
     ] {
         let text = refused(arguments);

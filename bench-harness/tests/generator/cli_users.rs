@@ -85,7 +85,7 @@ fn an_nkey_user_signs_in() {
     let open = start("nats-server", folder.path(), "");
     let refused = run(&open, &["--nkey", &seed]);
     assert_eq!(refused.code, Some(2), "{refused:?}");
-    assert!(refused.err.contains("gives nothing to sign"), "{refused:?}");
+    assert!(refused.err.contains("sent no nonce to sign"), "{refused:?}");
 }
 
 /// Builds a signed NATS JWT.
@@ -148,7 +148,7 @@ fn files_and_options_that_do_not_fit_are_refused() {
     let seed = write(&folder, "ann.nk", &KeyPair::new_user().seed().unwrap());
     for (arguments, expected) in [
         (&["--nkey", "no-such-file"][..], "no-such-file: No such"),
-        (&["--nkey", &empty], "has no nkey's seed"),
+        (&["--nkey", &empty], "contains no nkey seed"),
         (&["--creds", &seed], "use --nkey"),
         (&["--nkey", &seed, "--user", "ann"], "cannot be used with"),
         (

@@ -110,7 +110,7 @@ fn servers_without_routes_are_refused() {
     let server = table.named("nats-server").unwrap();
     let servers = [(); 2].map(|()| RunningServer::start(server, &[]).unwrap());
     let text = refusal(&format!("run --server {}", addresses(&servers)));
-    assert!(text.contains("Are they one cluster?"), "{text}");
+    assert!(text.contains("Are they in the same cluster?"), "{text}");
 }
 
 #[test]

@@ -97,7 +97,7 @@ fn a_refused_client_is_reported() {
     ] {
         let text = complaint(&gentle(100), &signed(anybody(), user, password));
         let refused = format!(
-            "the server at {} refused the connection: not authorized",
+            "the server at {} rejected the connection: not authorized",
             mosquitto.address
         );
         assert!(text.starts_with(&refused), "{text}");

@@ -132,7 +132,7 @@ fn a_missing_or_wrong_password_is_reported() {
     ] {
         let text = complaint(&scenario, &signed(anybody(), user, password));
         assert!(
-            text.contains("refused the connection") && text.contains(said),
+            text.contains("rejected the connection") && text.contains(said),
             "{text}"
         );
     }

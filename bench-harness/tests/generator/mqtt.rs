@@ -98,9 +98,9 @@ fn wrong_options_are_refused() {
         ("run --qos 1 --start trunkline", "the scenario is for MQTT"),
         (
             "run --mqtt-version 5 --start nats-server-mqtt",
-            "does not take MQTT 5",
+            "does not support MQTT 5",
         ),
-        ("mqtt idle --against nats-server", "does not speak MQTT"),
+        ("mqtt idle --against nats-server", "does not support MQTT"),
     ] {
         let text = refusal(line);
         assert!(text.contains(words), "{line}: {text}");

@@ -197,7 +197,7 @@ fn a_folder_and_the_same_file_twice_are_refused() {
         None,
     )
     .unwrap_err();
-    assert!(error.to_string().contains("is named twice"), "{error}");
+    assert!(error.to_string().contains("is specified twice"), "{error}");
     assert_eq!(names(folder.path()), Vec::<String>::new());
 }
 

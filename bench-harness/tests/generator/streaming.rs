@@ -34,5 +34,8 @@ fn a_server_that_drops_messages_has_no_result() {
     "#;
     fs::write(&file, table).unwrap();
     let text = refusal(&format!("streaming --count 9 --servers {}", file.display()));
-    assert!(text.contains("message 6 has come in place of 1"), "{text}");
+    assert!(
+        text.contains("message 6 was delivered instead of 1"),
+        "{text}"
+    );
 }

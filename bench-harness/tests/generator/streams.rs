@@ -200,7 +200,7 @@ fn a_run_says_what_it_verified() {
     let short = ["--duration", "50ms", "--warm-up", "0s"];
     let ran = ran(&[&arguments[..], &short].concat());
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    for expected in ["each key has its last value", "a flush takes", "until ack"] {
+    for expected in ["each key has its last value", "an fsync takes", "until ack"] {
         assert!(ran.out.contains(expected), "no {expected} in {}", ran.out);
     }
 }

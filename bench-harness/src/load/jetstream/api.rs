@@ -62,7 +62,7 @@ impl Api {
         let begun = Instant::now();
         while answer.is_none() {
             if begun.elapsed() > self.answer_within {
-                return Err(self.refused(what, "it does not answer"));
+                return Err(self.refused(what, "no response"));
             }
             self.turn(&mut |message| {
                 if message.subject == reply.as_bytes() {
@@ -73,7 +73,7 @@ impl Api {
         let (is_off, payload) = answer.unwrap_or_default();
         if is_off {
             let reason = match self.api_prefix.as_str() {
-                API_PREFIX => "it has no JetStream. Start it with `-js`".to_owned(),
+                API_PREFIX => "JetStream is not enabled. Start it with `-js`".to_owned(),
                 prefix => format!("nothing responds on {prefix}. Check the JetStream domain"),
             };
             return Err(self.refused(what, &reason));

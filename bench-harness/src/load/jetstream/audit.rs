@@ -132,13 +132,12 @@ impl Audit<'_> {
         let mut complaints = Vec::new();
         if !verdict.is_clean() {
             complaints.push(format!(
-                "the streams do not have what was acknowledged: {verdict}"
+                "the streams do not match the acknowledged messages: {verdict}"
             ));
         } else if acknowledged.fold(0, u64::wrapping_add) != self.bonds {
             verdict.unexpected += 1;
             complaints.push(
-                "acknowledgements named other sequences than the messages have in their stream"
-                    .to_owned(),
+                "the sequences in the acknowledgements differ from those in the stream".to_owned(),
             );
         }
         Findings {
@@ -317,6 +316,6 @@ mod tests {
         exchanged.swap(0, 1);
         let findings = findings(&exchanged, None);
         assert_eq!(findings.verdict.unexpected, 1);
-        assert!(findings.complaints[0].contains("other sequences"));
+        assert!(findings.complaints[0].contains("differ from those in the stream"));
     }
 }

@@ -245,7 +245,7 @@ impl<'a> Streams<'a> {
         });
         let mut refusals = evidence.sent.iter().map(|sent| &sent.answered.refusal);
         if let Some(refusal) = refusals.find_map(Option::as_ref) {
-            let said = format!("the server refused to store messages: {refusal}");
+            let said = format!("the server rejected messages: {refusal}");
             findings.complaints.insert(0, said);
         }
         // The subscribers of a split run finish last, so they delete the streams.
@@ -332,7 +332,8 @@ impl<'a> Streams<'a> {
             let names: Vec<&str> = left.iter().map(|name| name.stream.as_str()).collect();
             let names = names.join(", ");
             format!(
-                "these streams are left on the server, so delete them: {names}. The cause: {error}"
+                "these streams remain on the server and must be deleted manually: {names}. Cause: \
+                 {error}"
             )
         })
     }
@@ -380,7 +381,7 @@ fn audit_acks(server: &Target, backlog: &Backlog) -> Result<Findings, LoadError>
     if left > 0 {
         findings.verdict.unexpected += left;
         findings.complaints.push(format!(
-            "{left} messages are not done for the server, although all were acknowledged"
+            "{left} messages are still pending on the server, although all were acknowledged"
         ));
     }
     Ok(findings)

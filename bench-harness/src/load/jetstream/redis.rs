@@ -68,7 +68,7 @@ impl Redis {
                 return Err(LoadError::JetStream {
                     address: self.address.clone(),
                     asked: String::from_utf8_lossy(command[0]).into_owned(),
-                    said: "it does not answer".to_owned(),
+                    said: "no response".to_owned(),
                 });
             }
             self.client.turn(TICK, &mut |message| match message.reply {

@@ -329,7 +329,7 @@ impl<'a> Part<'a> {
         match self.reference {
             Some(first) => {
                 method.push(format!(
-                    "Servers: they ran in turns on the same machine, {}. Figures are medians of the rounds.",
+                    "Servers: they ran in turns on the same machine, {}. Results are medians of the rounds.",
                     self.rounds()
                 ));
                 method.push(format!(
@@ -338,7 +338,7 @@ impl<'a> Part<'a> {
                      includes equality, the table says \"no difference\"."
                 ));
             }
-            None => method.push("Figures: each is from one run.".to_owned()),
+            None => method.push("Results: each is from a single run.".to_owned()),
         }
         method.push(
             "Latency: from the time at which a message should have been sent until its delivery. At \
@@ -346,7 +346,7 @@ impl<'a> Part<'a> {
                 .to_owned(),
         );
         method.push(
-            "CPU per message: processor time of the server, divided by messages in and out. For \
+            "CPU per message: CPU time of the server, divided by messages in and out. For \
              requests, divided by round trips."
                 .to_owned(),
         );

@@ -85,7 +85,7 @@ pub(super) fn timeline(id: &str, label: &str, run: &Record) -> String {
         &chart("latency", "Latency over time", time, true, latencies),
     );
     let table = tables::plain_table(&format!("{label}, each second"), &timeline::rows(run));
-    text + &format!("<details>\n<summary>Figures of each second</summary>\n{table}</details>\n")
+    text + &format!("<details>\n<summary>Results per second</summary>\n{table}</details>\n")
 }
 
 fn without_zeros(mut lines: Vec<Line>) -> Vec<Line> {

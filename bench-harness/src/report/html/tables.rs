@@ -24,7 +24,7 @@ pub(super) fn results(part: &Part<'_>) -> String {
     let caption = if part.cases.iter().any(Case::has_rounds) {
         "Medians of the rounds, with their ranges"
     } else {
-        "Figures of each run"
+        "Results per run"
     };
     let mut table = Table::new(caption, "Case", &head);
     for case in &part.cases {

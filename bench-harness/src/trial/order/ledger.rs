@@ -95,12 +95,12 @@ impl Ledger {
         let entry = &self.messages[index];
         let number = entry.place + 1;
         if entry.has_arrived.swap(true, Relaxed) {
-            return Err(format!("message {number} of {subject} has come twice"));
+            return Err(format!("message {number} of {subject} was delivered twice"));
         }
         let finished = self.keys[entry.key].finished.load(Acquire);
         if self.is_ordered && finished != entry.place {
             Err(format!(
-                "message {number} of {subject} has come before message {} was acknowledged",
+                "message {number} of {subject} was delivered before message {} was acknowledged",
                 finished + 1
             ))
         } else {
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(begin(&ledger, 1), Ok(1));
         assert_eq!(
             begin(&ledger, 3).unwrap_err(),
-            "message 3 of orders.3.7.placed has come before message 2 was acknowledged"
+            "message 3 of orders.3.7.placed was delivered before message 2 was acknowledged"
         );
     }
 

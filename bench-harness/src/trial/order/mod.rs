@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use workers::Workers;
 
-const PLAIN_CPU: Metric = Metric::new("plain_cpu_ns", "CPU for each message, without order");
+const PLAIN_CPU: Metric = Metric::new("plain_cpu_ns", "CPU per message, without order");
 const ORDERED_CPU: Metric = Metric::new("ordered_cpu_ns", "with order by key");
 const CPU_RATIO: Metric = Metric::new("cpu_ratio", "as a multiple of that without");
 const OTHERS_RATE: Metric = Metric::new("others_per_s", "beside a hot key, the other keys' rate");
@@ -59,7 +59,7 @@ pub struct KeyOrder {
 impl Trial for KeyOrder {
     fn about(&self) -> String {
         format!(
-            "{} and {}. They read {}. Then each message takes {}, and a hot key has half of {} a \
+            "{} and {}. They read {}. Then each message takes {}, and a hot key has half of {} per \
              second. A server without order by key has a fixed partition for each worker.",
             counted(self.keys as usize, "key"),
             counted(self.workers as usize, "worker"),
@@ -254,7 +254,7 @@ fn publish(
             }
         })?;
         if let Some(reason) = refusal {
-            return Err(format!("it refuses a message: {reason}").into());
+            return Err(format!("it rejected a message: {reason}").into());
         }
         check_progress(stage, ledger, heard, "acknowledged no message")?;
     }
