@@ -83,7 +83,7 @@ fn sampling<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error>
         Value::String(text) if text.eq_ignore_ascii_case("headers") => Ok(0),
         other => {
             let percent = other.as_i64();
-            percent.ok_or_else(|| D::Error::custom("the sampling is no number"))
+            percent.ok_or_else(|| D::Error::custom("the sampling is not a number"))
         }
     }
 }

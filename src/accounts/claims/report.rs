@@ -156,7 +156,7 @@ impl Entry<'_> {
             return Vec::new();
         };
         let is_trusted = operator.keys().any(|key| *key == account.base.issuer);
-        let text = "no key of the operator has signed it".to_owned();
+        let text = "it is not signed by any of the operator's keys".to_owned();
         (!is_trusted).then_some(text).into_iter().collect()
     }
 
@@ -168,7 +168,7 @@ impl Entry<'_> {
         match account.claims.signing_keys.get(&user.base.issuer) {
             None if user.base.issuer == account.base.subject => {}
             None => {
-                problems.push("its account does not know the key that has signed it".to_owned())
+                problems.push("it is signed by a key that its account does not list".to_owned())
             }
             Some(None) => {}
             Some(Some(scope)) => problems.extend(problem_with_scope(scope, user, &account)),

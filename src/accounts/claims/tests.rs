@@ -439,7 +439,7 @@ fn a_report_compares_a_user_with_its_account() {
     assert!(report(&[&stranger], NOW).1, "nothing to compare it with");
     let (text, is_valid) = report(&[&stranger, &of_account], NOW);
     assert!(
-        !is_valid && text.contains("does not know the key"),
+        !is_valid && text.contains("a key that its account does not list"),
         "{text}"
     );
     let (text, is_valid) = report(&["eyJ.x.y"], NOW);

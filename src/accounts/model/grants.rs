@@ -69,7 +69,10 @@ impl Right {
         let mut all = Right::ALL.into_iter();
         all.find(|right| right.name().eq_ignore_ascii_case(name))
             .ok_or_else(|| {
-                format!("{name:?} is no right: there are read, consume, write and manage")
+                format!(
+                    "{name:?} is not a valid right: expected one of read, consume, write and \
+                         manage"
+                )
             })
     }
 }
@@ -106,7 +109,7 @@ impl AssetGrant {
         let plain = super::placeholders::fill(stem, &mut |_| Ok("x".to_owned()))?;
         if name.is_empty() || plain.contains(['.', '*', '>']) || has_white_space(plain.as_bytes()) {
             return Err(format!(
-                "{name:?} is no name of a {noun}: only its end may be a *"
+                "{name:?} is not a valid {noun} name: a * is allowed only at the end"
             ));
         }
         match (self.kind, AssetKind::of(name)) {
@@ -115,7 +118,7 @@ impl AssetGrant {
                 return Err(format!("{name:?} is the {noun} {own:?}: grant it as that"));
             }
             (AssetKind::ObjectStore, _) if !self.only.is_empty() => {
-                let why = "the chunks of objects do not have their names";
+                let why = "chunk subjects do not contain the object's name";
                 return Err(format!(
                     "a grant on an object store cannot be narrowed: {why}"
                 ));

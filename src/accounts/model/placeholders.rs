@@ -88,7 +88,7 @@ fn fill_with(
     let mut filled = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
-        let unclosed = || format!("{text:?} has a placeholder without an end");
+        let unclosed = || format!("{text:?} has an unterminated placeholder");
         let (placeholder, after) = after.split_once("}}").ok_or_else(unclosed)?;
         let value = values(placeholder)?;
         if value.is_empty() {
@@ -107,7 +107,7 @@ impl Permissions {
     /// # Errors
     /// If a placeholder is unknown.
     pub fn of_user(self, name: &str) -> Result<Permissions, String> {
-        let no_claim = |_: &str| Err("only the rules of OIDC have claims".to_owned());
+        let no_claim = |_: &str| Err("claims are available only in OIDC rules".to_owned());
         match self.grants {
             Some(_) => self.filled(name, &no_claim),
             None => Ok(self),

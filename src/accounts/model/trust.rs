@@ -125,7 +125,7 @@ impl Trust {
         let claims = Token::account(token).map_err(|error| error.to_string())?;
         let invalid = |why: &str| Err(format!("account validation failed: {why}"));
         if claims.base.subject != key {
-            return invalid("the token is that of another account");
+            return invalid("the token belongs to another account");
         }
         let Some(is_strict) = self.signer(&claims.base.issuer) else {
             return invalid("the token is not signed by a trusted operator");

@@ -36,7 +36,7 @@ impl WebKeys {
             .strip_prefix("\u{feff}".as_bytes())
             .unwrap_or(bytes)
             .trim_ascii();
-        let no_set = |why: &str| format!("is no JSON Web Key Set: {why}");
+        let no_set = |why: &str| format!("is not a JSON Web Key Set: {why}");
         let set: Value = serde_json::from_slice(bytes).map_err(|why| match bytes {
             [] => no_set("it is empty"),
             [b'-', b'-', ..] => no_set("it is in PEM format"),
@@ -87,7 +87,7 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
         let text = text.replace('+', "-").replace('/', "_").replace('=', "");
         BASE64URL_NOPAD
             .decode(text.as_bytes())
-            .map_err(|_| format!("has no base64 in its field {name}"))
+            .map_err(|_| format!("has invalid base64 in its field {name}"))
     };
     let unpadded = |name| {
         Ok::<Vec<u8>, String>(
@@ -142,10 +142,10 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
             json!({"kty": kind, "crv": curve, "x": point("x", 32)?}),
         ),
         ("EC" | "OKP", _) => {
-            return Err("is on another curve than P-256, P-384 or Ed25519".to_owned());
+            return Err("uses a curve other than P-256, P-384 or Ed25519".to_owned());
         }
         ("oct", _) => return Err("is a shared secret, not a public key".to_owned()),
-        _ => return Err("has another kty than RSA, EC or OKP".to_owned()),
+        _ => return Err("has a kty other than RSA, EC or OKP".to_owned()),
     };
     let mut algorithms = OIDC_ALGORITHMS.to_vec();
     algorithms.retain(|name| {
@@ -153,7 +153,7 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
     });
     let first = *algorithms
         .first()
-        .ok_or("is not for signatures: its alg is none that this type of key signs with")?;
+        .ok_or("is not for signatures: its alg is not a signature algorithm for this key type")?;
     algorithms.retain(|name| allowed.iter().any(|it| it == name));
     if algorithms.is_empty() {
         Err(format!("is for {first}, which is not in algorithms"))

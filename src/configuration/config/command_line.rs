@@ -238,7 +238,7 @@ fn parse_doctor_arguments(
     if let Some(word) = others.first() {
         let word = go_quote(word);
         return Err(format!(
-            "doctor takes only flags, such as --store DIR, but has got {word}"
+            "doctor takes only flags, such as --store DIR, but got {word}"
         ));
     }
     // For nats-streaming-server, `--store` names a type of store.

@@ -303,7 +303,7 @@ fn listen_on_unix_socket(options: &mut Options) -> Result<(), OptionConflict> {
     if options.unix_socket.is_some() {
         return Err(OptionConflict {
             keys: &["listen", "host", "unix_socket"],
-            text: "there can be one Unix socket only, as address or as unix_socket".to_owned(),
+            text: "only one Unix socket can be set, as address or as unix_socket".to_owned(),
         });
     }
     options.unix_socket = Some(path.into());
@@ -577,7 +577,7 @@ fn check_default_user(
     let text = match &options.auth {
         Auth::Operators(_) => "not compatible with Trusted Operator",
         Auth::Users(users) if users.iter().any(is_process) => {
-            "is a user with peer_user or peer_group, whom nobody else can be"
+            "is a user with peer_user or peer_group, which no other client can log in as"
         }
         Auth::Users(users) if users.iter().any(|user| user.is_called(name)) => {
             return Ok(());

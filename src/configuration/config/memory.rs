@@ -101,8 +101,8 @@ impl MemoryBudget {
         let source = match self.source {
             MemorySource::Configuration => "memory_limit",
             MemorySource::Machine => "the machine's memory",
-            MemorySource::Cgroup => "the limit of the cgroup",
-            MemorySource::AddressSpace => "half of the limit of the address space",
+            MemorySource::Cgroup => "the cgroup limit",
+            MemorySource::AddressSpace => "half of the address space limit",
         };
         format!("{} ({source})", friendly_bytes(self.bytes))
     }

@@ -257,13 +257,16 @@ impl Options {
         let needed = 3 * stores * usize::try_from(self.max_payload).unwrap_or(0);
         if stores > 1 && self.max_pending < needed {
             warnings.push(format!(
-                "With {stores} MQTT session stores, messages of max_payload can close a device as a \
-                 slow consumer: raise max_pending to {needed}, or lower max_payload"
+                "With {stores} MQTT session stores, messages of max_payload can get a device \
+                 disconnected as a slow consumer: raise max_pending to {needed}, or lower \
+                 max_payload"
             ));
         }
         match &self.auth {
             Auth::UserPassword { password, .. } if password.is_empty() => warnings.push(
-                "The configured user has no password: the name alone lets a client in".to_owned(),
+                "The configured user has no password: a client can log in with the name \
+                 alone"
+                    .to_owned(),
             ),
             auth if self.has_plain_password(auth) => {
                 warnings.push("Plaintext passwords detected, use nkeys or bcrypt".to_owned());
@@ -272,7 +275,7 @@ impl Options {
         }
         if let Some(name) = self.user_without_password() {
             warnings.push(format!(
-                "User {} has no password: the name alone lets a client in",
+                "User {} has no password: a client can log in with the name alone",
                 go_quote(name)
             ));
         }
@@ -325,7 +328,7 @@ impl Options {
         }
         if jetstream.is_some_and(|jetstream| jetstream.ignores_sync_interval) {
             let text = match jetstream.and_then(|it| it.durability) {
-                Some(_) => "sync_interval has no effect beside durability",
+                Some(_) => "sync_interval has no effect when durability is set",
                 None => {
                     "sync_interval has no effect in a cluster: each write is synced before its \
                      acknowledgement, unless you set \"durability: written\""

@@ -203,7 +203,7 @@ fn the_doctor_takes_the_flags_of_the_server_and_no_others() {
         ),
         ("doctor --store /d --nonsense", "not defined: -nonsense"),
         ("doctor --store", "flag needs an argument: -store"),
-        ("doctor /d", "such as --store DIR, but has got"),
+        ("doctor /d", "such as --store DIR, but got"),
     ] {
         let refusal = read(&words.split(' ').collect::<Vec<_>>()).unwrap_err();
         assert!(refusal.contains(expected), "{words}: {refusal}");

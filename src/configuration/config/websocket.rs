@@ -112,7 +112,7 @@ impl Origin {
     /// # Errors
     /// If `text` is not a valid origin.
     pub fn parse(text: &str) -> Result<Origin, &'static str> {
-        let uri: Uri = text.parse().map_err(|_| "it is no URL")?;
+        let uri: Uri = text.parse().map_err(|_| "it is not a URL")?;
         let is_secure = match uri.scheme_str() {
             Some("https") => true,
             Some("http") => false,
@@ -164,8 +164,8 @@ mod tests {
                 Err("it must begin with http:// or https://"),
             ),
             ("null", Err("it must begin with http:// or https://")),
-            ("https://", Err("it is no URL")),
-            ("", Err("it is no URL")),
+            ("https://", Err("it is not a URL")),
+            ("", Err("it is not a URL")),
         ] {
             assert_eq!(shown(text), expected.map(str::to_owned), "{text}");
         }

@@ -212,7 +212,7 @@ fn bare_words_are_read_as_by_nats_server() {
         let kind = match parsed {
             Ok(document) => document.root.in_order()[0].1.value.kind(),
             // nats-server lets such numbers overflow, or drops them.
-            Err(fault) if fault.to_string().contains("64 bits") => continue,
+            Err(fault) if fault.to_string().contains("64-bit integer") => continue,
             Err(_) => "nothing",
         };
         match kind {

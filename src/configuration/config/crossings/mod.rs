@@ -419,7 +419,7 @@ fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
     let transform = Transform::compile_strict(remote, &numbered(&local));
     let transform = transform.map_err(|error| failed(&error))?;
     if transform.reverse().is_none() {
-        return Err(failed(&"it cannot be turned round"));
+        return Err(failed(&"it cannot be reversed"));
     }
     let pattern = unnumbered(&local);
     Ok((Some(local), pattern))

@@ -29,7 +29,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
             "the archive needs a url, such as s3://backups/nats",
         );
     } else if !has("region") && !has("endpoint") {
-        let reason = "the archive needs the region of its bucket, or the endpoint of another store than Amazon S3";
+        let reason = "the archive needs the region of its bucket, or the endpoint of a store other than Amazon S3";
         reader.fault(field.position(), reason);
     }
     let encryption = archive

@@ -124,7 +124,7 @@ fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Positioned<St
     let texts = reader.texts(field);
     if texts.is_empty() {
         let reason = format!(
-            "{} is empty, which lets every account in: leave it out if that is meant",
+            "{} is empty, which allows every account: omit it if that is intended",
             field.key
         );
         reader.fault(field.position(), reason);
@@ -141,7 +141,10 @@ fn token_position<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> usize {
         field.unreachable_type()
     };
     usize::try_from(*number).unwrap_or_else(|_| {
-        let reason = format!("invalid value {number} for {}: it is below zero", field.key);
+        let reason = format!(
+            "invalid value {number} for {}: must not be negative",
+            field.key
+        );
         reader.fault(field.position(), reason);
         0
     })
@@ -154,7 +157,7 @@ fn responses<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<ResponseK
         .find(|(name, _)| text.eq_ignore_ascii_case(name));
     if known.is_none() {
         let reason = format!(
-            "Unknown response type: {}; there are singleton, stream and chunked",
+            "Unknown response type: {}; expected singleton, stream or chunked",
             shown(text)
         );
         reader.fault(field.position(), reason);

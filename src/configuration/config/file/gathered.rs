@@ -79,7 +79,7 @@ impl Gathered {
         }
         let Some(id) = self.id(name) else {
             return Err(format!(
-                "there are more than {ACCOUNTS_MAX} accounts, those of earlier configurations included"
+                "there are more than {ACCOUNTS_MAX} accounts, including those of earlier configurations"
             ));
         };
         if !self.defined_ids.insert(id) {
@@ -198,7 +198,7 @@ impl Reader<'_> {
             let position = list.position;
             self.fault(
                 position,
-                "there are no users, and so everybody may connect: leave users out if that is meant",
+                "there are no users, so anyone can connect: omit users if that is intended",
             );
         }
         if self.draft.options.proxy_required

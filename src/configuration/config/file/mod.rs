@@ -208,7 +208,7 @@ impl Machine<'_> {
 
     fn text(&self, path: &str) -> Result<String, String> {
         let bytes = as_utf8(self.0.read(path)?).map_err(|why| format!("{path}: {why}"))?;
-        String::from_utf8(bytes).map_err(|_| format!("{path} is no text"))
+        String::from_utf8(bytes).map_err(|_| format!("{path} is not valid text"))
     }
 }
 
@@ -374,7 +374,7 @@ impl<'a> Reader<'a> {
             Some(Unwritten::Variable(name)) => {
                 format!("{key}: the variable {} is empty", shown(name))
             }
-            Some(Unwritten::Value) => format!("{key}: there is no value behind it"),
+            Some(Unwritten::Value) => format!("{key}: the value is missing"),
         };
         self.fault(entry.position, reason);
         true

@@ -83,7 +83,9 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
     let fault = if provider.issuer.is_empty() {
         "oidc needs an issuer".to_owned()
     } else if provider.audiences.is_empty() || provider.audiences.iter().any(String::is_empty) {
-        "oidc needs an audience, or the tokens for any other service would log in".to_owned()
+        "oidc needs an audience, otherwise tokens issued for any other service would be \
+         accepted"
+            .to_owned()
     } else if issuer.rules.is_empty() {
         "oidc needs rules, which say who may log in to which account".to_owned()
     } else if let Some(url) = url.filter(|url| !is_safe_for_keys(url)) {
@@ -185,7 +187,7 @@ fn claims(reader: &mut Reader<'_>, map: &Map) -> Vec<(String, Vec<String>)> {
                 Value::Boolean(is_set) => texts.push(is_set.to_string()),
                 Value::Integer(number) => texts.push(number.to_string()),
                 other => {
-                    let expected = "a text, a whole number, true, false, or a list of these";
+                    let expected = "a string, an integer, true, false, or a list of these";
                     reader.fault(entry.position, wrong_type(name, expected, other));
                 }
             }

@@ -208,7 +208,10 @@ pub(super) fn resolver_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         }
     }
     if certificate.is_some() != key.is_some() {
-        reader.fault(field.position(), "cert_file and key_file need each other");
+        reader.fault(
+            field.position(),
+            "cert_file and key_file must be set together",
+        );
     }
     tls.identity = certificate.zip(key);
     reader.gathered.trust.tls = tls;

@@ -82,7 +82,7 @@ fn handle_empty_allow(
     reader.warn_no_effect(
         position,
         key,
-        "it is empty, so all that is not denied is allowed",
+        "it is empty, so everything that is not denied is allowed",
     );
 }
 
@@ -218,7 +218,7 @@ fn expires(reader: &mut Reader<'_>, position: Position, text: &str) -> Option<Du
         Some(span) => Some(span),
         None => {
             let reason = format!(
-                "error parsing expires: {} is no duration such as 2m or 500ms",
+                "error parsing expires: {} is not a duration such as 2m or 500ms",
                 shown(text)
             );
             reader.fault(position, reason);

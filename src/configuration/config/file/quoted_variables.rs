@@ -39,8 +39,8 @@ impl Reader<'_> {
             Value::Text(text)
                 if SECRET_KEYS.contains(&&*key.to_lowercase()) && is_variable(text) =>
             {
-                let why = "looks like a variable, but in quotes that very text is the secret. \
-                           Without the quotes, it becomes the value of the variable";
+                let why = "looks like a variable, but in quotes the literal text is used as the \
+                           secret. Remove the quotes to use the variable's value";
                 self.note(position, format!("{key} {why}"));
             }
             Value::Text(text)

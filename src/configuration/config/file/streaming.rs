@@ -58,7 +58,7 @@ fn read_channel_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> ConfiguredL
         )
     });
     for (key, entry) in misplaced {
-        reader.warn_no_effect(entry.position, key, "it is no limit of one channel");
+        reader.warn_no_effect(entry.position, key, "it is not a per-channel limit");
     }
     let global = std::mem::take(&mut reader.draft.streaming.limits);
     reader.parts_of("store_limits", entries);

@@ -359,7 +359,7 @@ fn pinned<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> BTreeSet<[u8; 32]> 
     let texts = reader.texts(field);
     if texts.is_empty() {
         let reason = format!(
-            "{} is empty, which lets every certificate in: leave it out if that is meant",
+            "{} is empty, which allows every certificate: omit it if that is intended",
             field.key
         );
         reader.fault(field.position(), reason);

@@ -146,7 +146,7 @@ fn number<'a>(reader: &mut Reader<'a>, field: &Field<'a>, file: &str) -> Option<
     };
     if found.is_none() {
         let what = field.name();
-        let reason = format!("{what}: {file} does not list it, and it is no number of one");
+        let reason = format!("{what}: {file} does not list it, and it is not a numeric ID");
         reader.fault(field.position(), reason);
     }
     found
@@ -158,7 +158,7 @@ pub(super) fn ways<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Connec
     let texts = reader.texts(field);
     if texts.is_empty() {
         let reason = format!(
-            "{} is empty, which allows every way to connect: leave it out",
+            "{} is empty, which allows every connection type: omit it",
             field.key
         );
         reader.fault(field.position(), reason);

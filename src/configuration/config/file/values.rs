@@ -115,7 +115,7 @@ impl Reader<'_> {
         };
         taken.map_err(|error| match error {
             ValueError::Unsupported if row.name().contains("ocsp") => format!(
-                "{key} is not supported yet: to refuse revoked certificates, set crl_file in the tls block"
+                "{key} is not supported yet: to reject revoked certificates, set crl_file in the tls block"
             ),
             ValueError::Unsupported => format!("{key} is not supported yet"),
             ValueError::Replaced(instead) => format!("{key} is not supported: {instead}"),
@@ -167,11 +167,13 @@ impl Reader<'_> {
                 }
                 u64::try_from(*number)
                     .map(Duration::from_secs)
-                    .map_err(|_| format!("invalid value {number} for {key}: it is below zero"))?
+                    .map_err(|_| {
+                        format!("invalid value {number} for {key}: must not be negative")
+                    })?
             }
             (Value::Float(number), Seconds::Plain { .. }) => Duration::try_from_secs_f64(*number)
                 .map_err(|_| {
-                format!("invalid value {number} for {key}: so many seconds are no time")
+                format!("invalid value {number} for {key}: the number of seconds is out of range")
             })?,
             _ => return Ok(None),
         };

@@ -401,8 +401,8 @@ mod tests {
             ("found 'h'; texts", "found …; texts"),
             ("expected ',' or '''", "expected ',' or '''"),
             (
-                "12345x is no whole number of 64 bits",
-                "… is no whole number of 64 bits",
+                "12345x is not a 64-bit integer",
+                "… is not a 64-bit integer",
             ),
             ("more than 100 deep, not 31415", "more than 100 deep, not …"),
             (

@@ -338,7 +338,7 @@ fn faults_have_a_line_and_a_column() {
     for (text, expected) in [
         (
             "port 4222 4223",
-            "1:11: expected the end of the line, ',' or ';' after a value, but found '4'; texts with spaces need quotes",
+            "1:11: expected the end of the line, ',' or ';' after a value, but found '4'; strings with spaces need quotes",
         ),
         (
             "port =\n",
@@ -354,7 +354,7 @@ fn faults_have_a_line_and_a_column() {
         ),
         (
             "é: \"é\" = 2",
-            "1:8: expected the end of the line, ',' or ';' after a value, but found '='; texts with spaces need quotes",
+            "1:8: expected the end of the line, ',' or ';' after a value, but found '='; strings with spaces need quotes",
         ),
         (
             "a {\n b: [1,\n",
@@ -364,11 +364,11 @@ fn faults_have_a_line_and_a_column() {
             "a {\n b: 1\n",
             "1:3: this map is not closed: the file ends without its '}'",
         ),
-        ("a: 'x\n\n", "1:4: the quotes of this text are not closed"),
+        ("a: 'x\n\n", "1:4: the quotes of this string are not closed"),
         ("'a: 1", "1:1: the quotes of this key are not closed"),
         (
             "a: \"\\q\"",
-            "1:5: unknown escape: there are \\xHH, \\t, \\n, \\r, \\\" and \\\\; in '…' none is needed",
+            "1:5: unknown escape: valid escapes are \\xHH, \\t, \\n, \\r, \\\" and \\\\; in '…' none is needed",
         ),
         (
             "a: \"\\x4\"",
@@ -376,7 +376,7 @@ fn faults_have_a_line_and_a_column() {
         ),
         (
             "a: (\nx\n",
-            "1:4: this text is not closed: a ')' on a line of its own is missing",
+            "1:4: this string is not closed: a ')' on a line of its own is missing",
         ),
         ("= 1", "1:1: expected a key, but found '='"),
         (
@@ -403,7 +403,7 @@ fn a_fault_shows_its_line_and_no_secret() {
     assert_eq!(
         shown("a: 1\n\tport: 1 \u{1b}2"),
         "a.conf:2:10: expected the end of the line, ',' or ';' after a value, but found '\\u{1b}'; \
-         texts with spaces need quotes\n    2 | \tport: 1 ?2\n      | \t        ^"
+         strings with spaces need quotes\n    2 | \tport: 1 ?2\n      | \t        ^"
     );
     for text in [
         "password: hunter2 x",

@@ -175,7 +175,7 @@ impl StreamingDraft {
                 .ok_or_else(|| "no user is in the account $G".to_owned()),
         };
         user.map(|user| user.account.index())
-            .map_err(|why| format!("streaming: {why}; set account to that of its clients"))
+            .map_err(|why| format!("streaming: {why}; set account to the account of its clients"))
     }
 }
 

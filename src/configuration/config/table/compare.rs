@@ -550,7 +550,7 @@ pub(super) fn gateway(old: &Options, new: &Options) -> Lines {
         ))
     };
     if fixed(old) != fixed(new) {
-        let why = "its name, its address, and whether it has TLS stay as they are";
+        let why = "its name, its address, and whether it has TLS cannot be changed";
         return Err(format!("config reload not supported for Gateway: {why}"));
     }
     line(&old.gateway, &new.gateway, || {
@@ -566,7 +566,7 @@ pub(super) fn leafnodes(old: &Options, new: &Options) -> Lines {
         Some((own.host.clone(), own.port?, own.tls.is_some(), own.account))
     };
     let why = if port(old) != port(new) {
-        "its address, its `account`, and whether it has TLS stay as they are"
+        "its address, its `account`, and whether it has TLS cannot be changed"
     } else if old.leafnodes.is_some() && new.leafnodes.is_none() {
         "it cannot be turned off"
     } else if !old.has_edges() && new.has_edges() && new.cluster.is_some() {

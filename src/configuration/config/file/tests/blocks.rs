@@ -122,7 +122,7 @@ fn a_user_needs_a_name_or_a_key_of_its_own() {
         ),
         (
             "[{user: a, clients: []}]",
-            "clients is empty, which allows every way to connect: leave it out",
+            "clients is empty, which allows every connection type: omit it",
         ),
         (
             "[{user: a, pasword: b}]",
@@ -134,7 +134,7 @@ fn a_user_needs_a_name_or_a_key_of_its_own() {
         ),
         (
             "[]",
-            "there are no users, and so everybody may connect: leave users out if that is meant",
+            "there are no users, so anyone can connect: omit users if that is intended",
         ),
     ] {
         let text = format!("authorization {{ users: {users} }}");
@@ -256,7 +256,7 @@ fn allow_responses_alone_forbids_other_publishing() {
         "authorization { users: [{user: u, permissions {allow_responses: {expires: '5'}}}] }";
     assert_eq!(
         refused(wrong),
-        "error parsing expires: \"5\" is no duration such as 2m or 500ms"
+        "error parsing expires: \"5\" is not a duration such as 2m or 500ms"
     );
 }
 
@@ -509,7 +509,7 @@ fn one_account_is_the_system_account() {
 fn a_plain_password_gives_a_warning() {
     let warned = |text: &str| !options(text).warnings().is_empty();
     assert!(warned("authorization { users: [{user: a, password: b}] }"));
-    let nameless = ["User \"bob\" has no password: the name alone lets a client in"];
+    let nameless = ["User \"bob\" has no password: a client can log in with the name alone"];
     for text in [
         "authorization { users: [{user: bob}, {user: a, password: $2a$11$W2zko}] }",
         "accounts { A { users: [{user: bob}] } }",
@@ -598,7 +598,7 @@ fn expensive_the_number_of_accounts_is_limited() {
     assert_eq!(options(&names(65_534)).accounts.len(), 65_536);
     assert_eq!(
         refused(&names(65_535)),
-        "there are more than 65536 accounts, those of earlier configurations included"
+        "there are more than 65536 accounts, including those of earlier configurations"
     );
 }
 

@@ -157,7 +157,7 @@ fn invalid_exports_are_refused() {
         ("{stream: a..b}", "subject \"a..b\" is not a valid subject"),
         (
             "{service: a, response: some}",
-            "Unknown response type: \"some\"; there are singleton, stream and chunked",
+            "Unknown response type: \"some\"; expected singleton, stream or chunked",
         ),
         (
             "{service: a, threshold: '5'}",
@@ -193,7 +193,7 @@ fn invalid_exports_are_refused() {
         ),
         (
             "{stream: a, accounts: []}",
-            "accounts is empty, which lets every account in: leave it out if that is meant",
+            "accounts is empty, which allows every account: omit it if that is intended",
         ),
         (
             "{stream: 'a.*', account_token_position: 1}",
@@ -205,7 +205,7 @@ fn invalid_exports_are_refused() {
         ),
         (
             "{stream: 'a.*', account_token_position: -1}",
-            "invalid value -1 for account_token_position: it is below zero",
+            "invalid value -1 for account_token_position: must not be negative",
         ),
         (
             "{straem: a}",

@@ -205,7 +205,7 @@ fn a_fault_says_which_values_are_right() {
         ),
         (
             "authorization { timeout: -1 }",
-            "invalid value -1 for timeout: it is below zero",
+            "invalid value -1 for timeout: must not be negative",
         ),
         (
             "lame_duck_duration: 60",
@@ -238,7 +238,7 @@ fn a_fault_says_which_values_are_right() {
         ),
         (
             "max_pending: 1.5MB",
-            "1.5MB is no size: write it without a fraction, as 1572864",
+            "1.5MB is not a valid size: write it without a fraction, as 1572864",
         ),
         (
             "max_pending: '1.5MB'",

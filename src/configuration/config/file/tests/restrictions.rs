@@ -38,7 +38,10 @@ fn a_mistake_in_a_restriction_is_named() {
         )
     };
     for (text, reason) in [
-        (user("streams { ORDERS: [reed] }"), "\"reed\" is no right"),
+        (
+            user("streams { ORDERS: [reed] }"),
+            "\"reed\" is not a valid right",
+        ),
         (
             user("buckets { KV_cfg: read }"),
             "to grant that bucket, write cfg",

@@ -212,7 +212,7 @@ fn a_fault_lists_the_names_to_choose_from() {
         ),
         (
             "pinned_certs: []",
-            "pinned_certs is empty, which lets every certificate in",
+            "pinned_certs is empty, which allows every certificate",
         ),
         (
             "connection_rate_limit: -1",
@@ -225,7 +225,7 @@ fn a_fault_lists_the_names_to_choose_from() {
         ("timeout: '2h'", "timeout is longer than an hour"),
         (
             "timeout: -1",
-            "invalid value -1 for timeout: it is below zero",
+            "invalid value -1 for timeout: must not be negative",
         ),
         (
             "cert_store: WindowsCurrentUser",
@@ -233,7 +233,7 @@ fn a_fault_lists_the_names_to_choose_from() {
         ),
         (
             "ocsp_peer: true",
-            "ocsp_peer is not supported yet: to refuse revoked certificates, set crl_file",
+            "ocsp_peer is not supported yet: to reject revoked certificates, set crl_file",
         ),
         (
             "verfy: true",

@@ -17,7 +17,7 @@ impl Lexer<'_> {
                 if !self.take(b'\'') {
                     return Err(syntax_error_at(
                         start,
-                        "the quotes of this text are not closed",
+                        "the quotes of this string are not closed",
                     ));
                 }
                 Ok(text_value(text))
@@ -26,7 +26,7 @@ impl Lexer<'_> {
             Some(b'(') => self.block(start),
             Some(b'-' | b'0'..=b'9') => self.number(start),
             Some(b'.') => Err(self.mistake(
-                "a number must begin with a digit; texts with a dot in front need quotes",
+                "a number must begin with a digit; strings that begin with a dot need quotes",
             )),
             None | Some(b'\n' | b'\r') => {
                 Err(self.mistake(format!("expected a value, but found {}", self.found())))
@@ -44,7 +44,7 @@ impl Lexer<'_> {
                 None => {
                     return Err(syntax_error_at(
                         start,
-                        "the quotes of this text are not closed",
+                        "the quotes of this string are not closed",
                     ));
                 }
                 Some(b'"') => {
@@ -68,7 +68,7 @@ impl Lexer<'_> {
         loop {
             match self.peek() {
                 None => {
-                    let reason = "this text is not closed: a ')' on a line of its own is missing";
+                    let reason = "this string is not closed: a ')' on a line of its own is missing";
                     return Err(syntax_error_at(start, reason));
                 }
                 Some(b')') if self.stands_alone() => {
@@ -95,7 +95,7 @@ impl Lexer<'_> {
         let digits = self.skip_digits();
         if digits == 0 {
             return Err(self.mistake(format!(
-                "expected a digit after '-', but found {}; texts with a '-' in front need quotes",
+                "expected a digit after '-', but found {}; strings that begin with '-' need quotes",
                 self.found()
             )));
         }
@@ -126,7 +126,7 @@ impl Lexer<'_> {
             None => Err(syntax_error_at(
                 start,
                 format!(
-                    "{text} is no whole number of 64 bits, with or without a suffix such as k, kb or MiB"
+                    "{text} is not a 64-bit integer, with or without a suffix such as k, kb or MiB"
                 ),
             )),
         }
@@ -155,7 +155,7 @@ impl Lexer<'_> {
         if let Some(advice) = advice_for_fraction(&size).filter(|_| !unit.is_empty()) {
             return Err(syntax_error_at(
                 start,
-                format!("{size} is no size: {advice}"),
+                format!("{size} is not a valid size: {advice}"),
             ));
         }
         match text.parse() {
@@ -249,7 +249,7 @@ impl Lexer<'_> {
                 }
             }
             _ => {
-                let reason = "unknown escape: there are \\xHH, \\t, \\n, \\r, \\\" and \\\\; in '…' none is needed";
+                let reason = "unknown escape: valid escapes are \\xHH, \\t, \\n, \\r, \\\" and \\\\; in '…' none is needed";
                 return Err(syntax_error_at(start, reason));
             }
         };
@@ -279,4 +279,4 @@ fn text_value(text: String) -> Scalar {
 
 const DATE_LENGTH: usize = "2006-01-02T15:04:05Z".len();
 const NOT_A_DATE: &str =
-    "a bare word of digits and '-' must be a date, 2006-01-02T15:04:05Z; other texts need quotes";
+    "a bare word of digits and '-' must be a date, 2006-01-02T15:04:05Z; other strings need quotes";

@@ -51,4 +51,4 @@ pub(in crate::config::language) fn with_cause(
 
 const QUOTES: [char; 9] = ['“', '”', '„', '‘', '’', '‚', '«', '»', '＂'];
 const USE_STRAIGHT_QUOTES: &str =
-    "typographic (curly) quotes do not begin or end a text: use straight quotes";
+    "typographic (curly) quotes do not delimit a string: use straight quotes";

@@ -321,7 +321,7 @@ impl<'a, 'b> Parser<'a, 'b> {
                     _ => "',', the end of the line or '}'",
                 };
                 return Err(self.lexer.mistake(format!(
-                    "expected {expected} after a value, but found {}; texts with spaces need quotes",
+                    "expected {expected} after a value, but found {}; strings with spaces need quotes",
                     self.lexer.found()
                 )));
             }
@@ -425,7 +425,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         if self.open.len() + self.braces + more <= DEPTH_MAX + 1 {
             return Ok(());
         }
-        let reason = format!("maps and lists are more than {DEPTH_MAX} deep inside each other");
+        let reason = format!("maps and lists are nested more than {DEPTH_MAX} levels deep");
         Err(syntax_error_at(position, reason))
     }
 
@@ -436,7 +436,7 @@ impl<'a, 'b> Parser<'a, 'b> {
             return Ok(());
         }
         let reason = format!(
-            "the values of this configuration take more than {} MiB, variables and includes written out",
+            "the values of this configuration take more than {} MiB after expanding variables and includes",
             EXPANDED_BYTES_MAX >> 20
         );
         Err(syntax_error_at(position, reason))

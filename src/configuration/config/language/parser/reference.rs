@@ -95,9 +95,7 @@ impl Parser<'_, '_> {
             ParseFailure::Here(syntax_error_at(position, reason))
         };
         if !self.reading.open_variables.is_empty() {
-            return Err(failed(
-                "a variable of the environment must not include files",
-            ));
+            return Err(failed("an environment variable must not include files"));
         }
         let path = self.locate_include(&name);
         if self.reading.open_files.contains(&path) {
