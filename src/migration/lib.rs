@@ -210,7 +210,7 @@ impl Transfer {
             if is_done {
                 say(&format!("{shown} is a store of {brand} already"));
                 if !self.is_export && is_streaming_store(directory) {
-                    say("To convert the files of nats-streaming-server anew, move it away first");
+                    say("To convert the files of nats-streaming-server again, move it away first");
                 }
                 return Ok(true);
             }
@@ -322,7 +322,7 @@ impl Transfer {
             && self.copy_all(source, &entries, &staging, say)?;
         if source.fingerprints()? != before {
             return Err(format!(
-                "{} has changed meanwhile: stop its server first. Nothing was written",
+                "{} changed during the conversion: stop its server first. Nothing was written",
                 source.root().display()
             ));
         }
@@ -359,7 +359,10 @@ impl Transfer {
             return Err(format!("--skip: the store has no stream {name:?}"));
         }
         for path in others {
-            say(&format!("{} is no stream, and stays", path.display()));
+            say(&format!(
+                "{} is not a stream, and is left in place",
+                path.display()
+            ));
         }
         entries.retain(|entry| {
             let is_skipped = self.is_skipped(entry);
@@ -459,7 +462,8 @@ impl Transfer {
                 });
                 let result = attempts.next().unwrap_or_else(|| {
                     self.open(source, entry, &mut Findings::new(self.accepts_loss))?;
-                    let line = format!("{entry}: it changes, so its messages are not checked");
+                    let line =
+                        format!("{entry}: it is being modified, so its messages are not checked");
                     Ok((
                         entry.fingerprints().iter().map(|it| it.bytes).sum(),
                         vec![line],
@@ -536,7 +540,7 @@ impl Transfer {
                 .extend(stream.consumers_with_key_order().map(|name| {
                 format!(
                     "WARNING: consumer {name:?} has trunkline.order_by, which nats-server ignores. \
-                     It goes on at its first deferred message, so later ones can come again"
+                     It resumes at its first deferred message, so later ones may be redelivered"
                 )
             }));
             stream.forget_keys();
@@ -589,7 +593,7 @@ impl Transfer {
             Ok(())
         } else {
             Err(Failure::Target(
-                "its new files do not have what was written".to_owned(),
+                "its new files do not match what was written".to_owned(),
             ))
         }
     }

@@ -73,7 +73,7 @@ fn a_cut_or_damaged_block_moves_only_if_the_loss_is_accepted() {
 fn the_messages_behind_a_damaged_one_move() {
     for (signal, which) in [
         ("INT", "1 of its messages (3)"),
-        ("KILL", "behind message 2"),
+        ("KILL", "after message 2"),
     ] {
         let (site, _) = small_store("", signal);
         change(&site, "msgs/1.blk", |block| {
@@ -92,7 +92,7 @@ fn a_write_that_a_crash_has_cut_is_no_damage() {
     let (site, expected) = small_store("", "KILL");
     change(&site, "msgs/1.blk", |block| block.extend_from_within(..20));
     let report = site.run(&["migrate"], 0);
-    assert!(report.contains("not finished"), "{report}");
+    assert!(report.contains("an incomplete write"), "{report}");
     assert_same(&picture(&site.start(trunkline())), &expected);
 }
 
@@ -157,7 +157,8 @@ fn an_import_notices_that_its_source_changes() {
         }
         let output = import.wait_with_output().expect("it has ended");
         assert_eq!(to.root().exists(), output.status.success());
-        text_of(&output).contains("has changed meanwhile") && output.status.code() == Some(2)
+        text_of(&output).contains("changed during the conversion")
+            && output.status.code() == Some(2)
     });
     assert!(is_refused);
 }

@@ -37,7 +37,7 @@ pub(super) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result
         Failure::permanent(format!("{path}:{line}: {why}"))
     })?;
     if entries.0.is_empty() {
-        return Err(Failure::permanent(format!("{path} names no account")));
+        return Err(Failure::permanent(format!("{path} lists no accounts")));
     }
     let account = |(name, entry): (String, Entry)| {
         let at = |failure: Failure| failure.at(format_args!("{path}: {name}"));

@@ -209,7 +209,7 @@ fn mistake(error: &clap::Error) -> Failure {
     let word = word.unwrap_or_default();
     let is_unknown = error.kind() == ErrorKind::UnknownArgument;
     if is_unknown && word.starts_with("---") {
-        return Failure::permanent("give the name of a file, and not what is in it");
+        return Failure::permanent("expected the name of a file, not its contents");
     } else if is_unknown && !word.starts_with('-') {
         return Failure::permanent("an argument has no flag before it; see --help");
     }
@@ -248,7 +248,7 @@ pub fn flags() -> Vec<Arg> {
         if is_asset_name(text) {
             Ok(text.to_owned())
         } else {
-            Err("that is no name of a stream")
+            Err("invalid stream name")
         }
     };
     let names = |flag: Arg| {

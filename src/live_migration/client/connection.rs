@@ -81,7 +81,7 @@ const INBOX_SID: u64 = 0;
 
 impl Connection {
     pub(super) async fn open(endpoint: &Endpoint, address: &Address) -> Result<Rc<Connection>> {
-        let is_late = |_| Failure::transient("the server does not answer");
+        let is_late = |_| Failure::transient("the server is not responding");
         let greeted = timeout(HANDSHAKE_MAX, log_in(endpoint, address)).await;
         let (socket, info) = greeted.map_err(is_late)??;
         let inbox = format!("{}.{}", endpoint.inbox_prefix, random_token()?);
@@ -191,7 +191,7 @@ impl Connection {
         let asked_at = Instant::now();
         while timeout(Duration::from_secs(1), &mut pong).await.is_err() {
             if self.progress_at.get().max(asked_at).elapsed() > SILENCE_MAX {
-                self.close(Failure::transient("the server does not answer"));
+                self.close(Failure::transient("the server is not responding"));
             }
         }
         self.check()
@@ -214,7 +214,7 @@ impl Connection {
             };
             first(has_ended, is_late).await;
             self.check()?;
-            Err(Failure::transient("no answer has come"))
+            Err(Failure::transient("no response was received"))
         };
         first(async { Ok(owed.await) }, given_up).await
     }
@@ -267,7 +267,7 @@ impl Connection {
         loop {
             incoming.reserve(READ_BYTES);
             if socket.read_buf(&mut incoming).await? == 0 {
-                return Err(Failure::transient("the server has closed the connection"));
+                return Err(Failure::transient("the server closed the connection"));
             }
             self.progress_at.set(Instant::now());
             let mut done = 0;
@@ -277,7 +277,7 @@ impl Connection {
             incoming.drain(..done);
             if incoming.len() > MESSAGE_BYTES_MAX {
                 return Err(Failure::permanent(
-                    "the server has sent too large a message",
+                    "the server sent a message that is too large",
                 ));
             }
         }

@@ -77,9 +77,7 @@ impl Settings {
         };
         let settings: Settings = serde_json::from_str(&read_file(&path)?).map_err(|error| {
             let line = error.line();
-            Failure::permanent(format!(
-                "{path}:{line}: that is no context of the nats tool"
-            ))
+            Failure::permanent(format!("{path}:{line}: not a valid nats CLI context"))
         })?;
         for (field, value) in [
             ("nsc", &settings.nsc),
@@ -125,7 +123,7 @@ impl Settings {
             .iter()
             .any(|it| fields.contains_key(*it));
         if has_login && own.url.contains('@') {
-            Err(Failure::permanent("the URL has a login too"))
+            Err(Failure::permanent("the URL also contains credentials"))
         } else {
             Ok(own)
         }
@@ -189,7 +187,7 @@ impl Endpoint {
         for prefix in [&api_prefix, &inbox_prefix] {
             if !is_publishable(prefix.as_bytes()) {
                 return Err(Failure::permanent(format!(
-                    "{prefix:?} is no valid subject"
+                    "{prefix:?} is not a valid subject"
                 )));
             }
         }
@@ -239,7 +237,7 @@ impl Endpoint {
             } else {
                 &own.creds
             };
-            let is_wrong = |_| Failure::permanent(format!("{file:?} has no seed of a user"));
+            let is_wrong = |_| Failure::permanent(format!("{file:?} contains no user seed"));
             let key = KeyPair::from_seed(&seed).map_err(is_wrong)?;
             let signature = key.sign(nonce.as_bytes()).map_err(is_wrong)?;
             fields["sig"] = BASE64URL_NOPAD.encode(&signature).into();
@@ -301,7 +299,7 @@ fn check_is_name(text: &str) -> Result<()> {
     let is_jwt = text.starts_with("eyJ") && text.split('.').count() == 3;
     if is_seed || is_jwt || ["://", "\n", "-----"].iter().any(|it| text.contains(it)) {
         Err(Failure::permanent(
-            "a key, credentials or a URL stand where the name of a file or a context must",
+            "expected the name of a file or context, but got a key, credentials or a URL",
         ))
     } else {
         Ok(())

@@ -66,7 +66,7 @@ pub(super) async fn log_in(
     let line = read_line(&mut socket).await?;
     let info = line.strip_prefix("INFO ").map(serde_json::from_str);
     let info: ServerInfo = (info.and_then(std::result::Result::ok))
-        .ok_or_else(|| Failure::permanent("that is no NATS server's port for clients"))?;
+        .ok_or_else(|| Failure::permanent("not the client port of a NATS server"))?;
     let is_secure = endpoint.needs_tls || info.tls_required;
     if is_secure && !endpoint.is_tls_first() {
         if !info.tls_required && !info.tls_available {
@@ -122,9 +122,7 @@ async fn read_line(socket: &mut Box<dyn Socket>) -> Result<String> {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         match error.kind() {
-            io::ErrorKind::UnexpectedEof => {
-                Failure::transient("the server has closed the connection")
-            }
+            io::ErrorKind::UnexpectedEof => Failure::transient("the server closed the connection"),
             // One of the two ends does not trust the other's certificate.
             io::ErrorKind::InvalidData => Failure::permanent(format!("TLS: {error}")),
             _ => Failure::transient(go_error(&error)),

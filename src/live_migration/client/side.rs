@@ -166,7 +166,7 @@ impl Side {
             return Ok(all);
         };
         let text = format!(
-            "the consumer {name:?} does not answer. Start its server, or delete the consumer"
+            "the consumer {name:?} is not responding. Start its server, or delete the consumer"
         );
         Err(Failure::transient(text).at(self.name))
     }
@@ -267,7 +267,7 @@ impl Side {
             let page: Page<T> = self.ask(request, &json!({ "offset": offset })).await?;
             // Removing an item from an earlier page shifts the offsets, which would skip an item.
             if total.replace(page.total) > Some(page.total) {
-                return Err(Failure::transient("a list has changed while it was read"));
+                return Err(Failure::transient("a list changed while it was being read"));
             }
             items.extend(page.items.into_iter().flatten());
             missing.extend(page.missing.into_iter().flatten());
@@ -290,7 +290,7 @@ pub(crate) fn read_answer<T: DeserializeOwned>(payload: &[u8]) -> Result<T> {
     struct Refusal {
         error: Option<ApiError>,
     }
-    let unreadable = |error| Failure::permanent(format!("an answer cannot be read: {error}"));
+    let unreadable = |error| Failure::permanent(format!("a response cannot be parsed: {error}"));
     let refusal: Refusal = serde_json::from_slice(payload).map_err(unreadable)?;
     match refusal.error {
         Some(error) => Err(Failure::of_api(&error)),

@@ -119,7 +119,7 @@ impl StreamCopy {
                     .read(sides, &self.original, (first, last), false, false)
                     .await?;
                 if self.compare(sides, first, last, &batch).await?.is_some() {
-                    return self.void("the stream has used sequences again");
+                    return self.void("the stream has reused sequences");
                 }
                 first = batch.last + 1;
                 has_any = has_any || batch.messages > 0;

@@ -214,7 +214,7 @@ impl StreamCopy {
     }
 
     pub(crate) fn note_replacement(&mut self) {
-        self.is_void = Some("the stream was created anew");
+        self.is_void = Some("the stream was recreated");
         self.is_replaced = true;
     }
 
@@ -437,7 +437,8 @@ impl StreamCopy {
                     if verb == "UPDATE"
                         && (it.is(&STREAM_INVALID_CONFIG) || it.is(&MIRROR_NOT_UPDATABLE)) =>
                 {
-                    return self.void("the copy cannot take the stream's new configuration");
+                    return self
+                        .void("the stream's new configuration cannot be applied to the copy");
                 }
                 result => result?,
             }

@@ -219,8 +219,8 @@ impl Reader {
         }
         match batch.messages {
             0 => Err(Failure::obstacle(format!(
-                "the subject of message {sequence} is no UTF-8, and cannot be read exactly. Finish \
-                 or delete that message first"
+                "the subject of message {sequence} is not UTF-8, and cannot be read exactly. \
+                 Finish or delete that message first"
             ))),
             _ => Ok(batch),
         }
@@ -315,7 +315,9 @@ async fn is_subject_intact(sides: &Sides, stream: &str, message: &StoredMessage)
     }
     match sides.old.message(stream, message.seq, None).await? {
         Some(_) => Ok(false),
-        None => Err(Failure::transient("a message has gone while it was read")),
+        None => Err(Failure::transient(
+            "a message was removed while it was being read",
+        )),
     }
 }
 
@@ -329,7 +331,10 @@ impl Batch {
         };
         let time = u64::try_from(message.time.nanos()).unwrap_or(0);
         self.add(message.seq, time, &delivery).ok_or_else(|| {
-            Failure::permanent(format!("the message {} has no valid subject", message.seq))
+            Failure::permanent(format!(
+                "the message {} has an invalid subject",
+                message.seq
+            ))
         })
     }
 

@@ -37,7 +37,7 @@ impl Session {
             .await?;
         if !is_publishable(state.deliver_subject.as_bytes()) {
             return Err(Failure::permanent(
-                "the new side has named no subject for chunks",
+                "the new side did not return a subject for chunks",
             ));
         }
         Ok(Session {
@@ -99,7 +99,7 @@ impl Session {
         })));
         self.finish().await?;
         let found = self.state.found.take();
-        found.ok_or_else(|| Failure::permanent("the new side has not answered a search"))
+        found.ok_or_else(|| Failure::permanent("the new side did not respond to a search"))
     }
 
     fn send_chunk(&mut self, bytes: &[u8]) {

@@ -28,7 +28,7 @@ struct Found {
     fenced: u64,
 }
 
-const ADVICE: &str = "the old side is not put back. If the new side is out of reach and has not \
+const ADVICE: &str = "the old side was not restored. If the new side is unreachable and has not \
                       opened, leave out --to";
 
 pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool> {
@@ -156,7 +156,7 @@ async fn restore_accounts(
                 report.emit_for_stream(
                     "note",
                     name,
-                    "stays fenced, because this run has not chosen it",
+                    "stays fenced, because this run did not select it",
                 );
             }
         }
@@ -177,14 +177,14 @@ async fn chosen(old: &Side, selection: &Selection) -> Result<Vec<String>> {
 /// Reports the result. Returns whether all streams were restored.
 fn tell(report: &Report, put_back: RollbackSummary, copies: usize) -> bool {
     let state = match put_back.left {
-        0 => "Aborted. The old side serves".to_owned(),
+        0 => "Aborted. The old side is active".to_owned(),
         left => format!(
-            "Run --abort again for {} named above. The others serve on the old side",
+            "Run --abort again for {} named above. The others are active on the old side",
             counted(left, "stream")
         ),
     };
     let text = format!(
-        "{state}, with {} put back, and {} deleted on the new side",
+        "{state}, with {} restored, and {} deleted on the new side",
         counted(put_back.streams, "stream"),
         counted(copies, "unfinished stream"),
     );

@@ -138,7 +138,7 @@ impl<'a> Closer<'a, '_> {
                 self.interruption.check()?;
                 hold.confirm().await
             };
-            retry_with_warning(self.report, "the cut-over waits", confirm).await?;
+            retry_with_warning(self.report, "the cut-over is waiting", confirm).await?;
         }
         let mut others = flows.others.concat();
         others.sort_unstable();
@@ -215,8 +215,8 @@ impl<'a> Closer<'a, '_> {
         else {
             return Ok(());
         };
-        let text = "another stream sources it, and it still takes messages from its own sources. \
-                    Stop those for the cut-over";
+        let text = "another stream sources it, and it still receives messages from its own \
+                    sources. Stop those for the cut-over";
         Err(stream.placed(Failure::permanent(text)))
     }
 
@@ -236,7 +236,7 @@ impl<'a> Closer<'a, '_> {
             .enumerate()
             .filter(|it| is_chosen(&it.0));
         let each = streams.map(async |(_, stream)| {
-            let state = "the cut-over waits, and Ctrl-C undoes it";
+            let state = "the cut-over is waiting, and Ctrl-C undoes it";
             let result = retry_with_warning(&stream.own.report, state, async || {
                 interruption.check()?;
                 let result = match stream.copy.is_void {
@@ -364,7 +364,7 @@ impl<'a> Closing<'a> {
             // The fence holds the creation time of the stream that was last seen under this name.
             if !is_foreign && fenced.created != copy.original.created {
                 copy.note_replacement();
-                return Err(Failure::transient("the stream was created again"));
+                return Err(Failure::transient("the stream was recreated"));
             }
             copy.observe(fenced);
         }
@@ -377,7 +377,7 @@ impl<'a> Closing<'a> {
         if original.state.last_seq >= last? && !configs::takes_publishes(original) {
             Ok(())
         } else {
-            Err(Failure::transient("the stream still takes messages"))
+            Err(Failure::transient("the stream is still accepting messages"))
         }
     }
 

@@ -54,7 +54,7 @@ pub(super) async fn run(
     if !outcome.is_switched {
         runs::end(accounts).await;
     } else if let Err(failure) = hold.end(true).await {
-        report.warn(failure.at("the record of the move stays"));
+        report.warn(failure.at("the migration record was not deleted"));
     }
     Ok(outcome.is_switched && outcome.is_complete)
 }
@@ -108,7 +108,7 @@ async fn close_and_open<'a>(
         check_repeats(&streams, accounts[0].choices.max_repeats, report)?;
         interruption.check()?;
         is_alone = false;
-        retry_with_warning(report, "the decision waits", async || {
+        retry_with_warning(report, "the decision is pending", async || {
             hold.decide_to_open().await
         })
         .await?;
@@ -120,9 +120,9 @@ async fn close_and_open<'a>(
         Err(failure) => {
             streams.iter().for_each(Closing::note_progress);
             let undone = if followers.iter().all(|it| it.moved.is_empty()) {
-                "the cut-over is undone, and the old side serves again"
+                "the cut-over is undone, and the old side is active again"
             } else {
-                "this run is undone, but the streams that have moved before serve on the new \
+                "this run is undone, but the streams that were moved earlier are active on the new \
                      side; run --cut-over again"
             };
             return Err(undo(&hold, &streams, is_alone, failure, undone, report).await);
@@ -282,7 +282,7 @@ async fn open(stream: &Closing<'_>) -> Result<()> {
     let copy = &stream.copy;
     let last = copy.state.last_seq + copy.reserve(stream.takes_from_outside());
     let open = async || copy.open(&own.sides, last).await;
-    let opened = retry_with_warning(&own.report, "the opening waits", open).await;
+    let opened = retry_with_warning(&own.report, "opening the new side is pending", open).await;
     opened.map_err(|it| stream.placed(it))
 }
 
@@ -312,14 +312,14 @@ async fn undo(
         } else {
             std::future::pending().await
         }
-        Err(Failure::transient("the new side does not answer"))
+        Err(Failure::transient("the new side is not responding"))
     };
     let decided: Result<_> = first(decide, is_late).await;
     let stop = |text: &str| Failure::permanent(format!("{text}: {failure}"));
     match &decided {
         Ok((Some(Phase::Opening), _)) => {
             return stop(
-                "the opening is decided, and the old side stays fenced; unless another run is at it, run --cut-over again",
+                "the opening is decided, and the old side stays fenced; unless another run is in progress, run --cut-over again",
             );
         }
         Ok((Some(Phase::Open), _) | (None, true)) => {
@@ -327,10 +327,12 @@ async fn undo(
                 report.warn(other);
             }
             return stop(
-                "another run has opened the new side, and the old side stays fenced; if any stream does not serve there, run --cut-over again",
+                "another run has opened the new side, and the old side stays fenced; if any stream is not active there, run --cut-over again",
             );
         }
-        Ok((Some(_), _)) => return stop("a later run has the cut-over, and opens or undoes it"),
+        Ok((Some(_), _)) => {
+            return stop("a later run owns the cut-over, and will complete or undo it");
+        }
         Err(other) if !is_alone => {
             report.warn(other);
             return stop("the old side may be fenced; run --cut-over again, or --abort");
@@ -348,14 +350,14 @@ async fn undo(
     let republishes = |it: &Closing<'_>| it.copy.original.config.known.republish.is_some();
     if hold.is_lost() && put_back.streams > 0 && streams.iter().any(republishes) {
         // The old side has no compare-and-set update, so a run can stall just before an update.
-        let text = "This run had fences or pauses left behind the abort. A stream lacks the \
-                    messages that were republished into it while it was fenced";
+        let text = "This run's fences or pauses were still in place after the abort. A stream \
+                    lacks the messages that were republished into it while it was fenced";
         report.tell("note", text, json!({}));
     }
     if put_back.left > 0 {
         let left = counted(put_back.left, "stream");
         return stop(&format!(
-            "the cut-over is undone but for {left}; run --abort, or --cut-over again"
+            "the cut-over is undone except for {left}; run --abort, or --cut-over again"
         ));
     }
     let void = streams
@@ -414,7 +416,7 @@ fn report_moved_stream(stream: &Closing<'_>) {
             ),
             (
                 differences.fewer,
-                "counted as yet to come, which its stream does not have",
+                "counted as undelivered, which its stream does not have",
             ),
         ] {
             if count > 0 {

@@ -34,7 +34,7 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     let seconds = estimate_seconds(accounts, &surveys).await?;
     let streams: usize = surveys.iter().map(|it| it.movable.len()).sum();
     let verdict = if is_clear {
-        "Nothing stands in the way"
+        "No blockers found"
     } else {
         "The migration cannot begin yet"
     };
@@ -80,7 +80,7 @@ async fn describe(own: &Migration, survey: &Survey) -> Result<()> {
             .any(|it| it.consumers.iter().any(ConsumerInfo::moves))
     {
         let text = "The old side cannot pause consumers. Stop the workers before the cut-over, or \
-                    some messages are worked on twice";
+                    some messages will be processed twice";
         own.report.tell("note", text, json!({}));
     }
     let payloads = [&own.sides.old, &own.sides.new].map(|it| it.server.max_payload as u64);
@@ -115,7 +115,7 @@ fn differences(
     if new.num_replicas < old.num_replicas {
         notes.push(format!(
             "gets one replica, because the new side is a single server. An application that \
-             declares it with {} is refused",
+             declares it with {} is rejected",
             old.num_replicas
         ));
     }
@@ -129,7 +129,7 @@ fn differences(
     }
     if old.persist_mode == PersistMode::Async {
         notes.push(
-            "has persist_mode async, which Trunkline takes for durability written".to_owned(),
+            "has persist_mode async, which Trunkline treats as durability written".to_owned(),
         );
     }
     for origin in old.origins() {
@@ -202,7 +202,7 @@ async fn find_core_publishers(
     let refusal = connection.refusal.take();
     if !refusal.is_empty() {
         own.report.warn(format!(
-            "publishers without acknowledgements may go unseen: {refusal}"
+            "publishers without acknowledgements may not be detected: {refusal}"
         ));
     }
     Ok(found.take())

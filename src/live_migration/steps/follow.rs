@@ -72,8 +72,8 @@ pub(super) async fn run(
         let behind = Cell::new(followers.len());
         let note_level = || {
             if behind.replace(behind.get() - 1) == 1 {
-                let text = "The copies have caught up, and follow. Run the command with \
-                            --cut-over when you are ready";
+                let text = "The copies have caught up, and are following the old streams. Run the \
+                            command with --cut-over when you are ready";
                 report.tell("following", text, json!({}));
             }
         };
@@ -86,11 +86,7 @@ pub(super) async fn run(
         .await;
     runs::end(accounts).await;
     outcome.unwrap_or_else(|| {
-        report.tell(
-            "done",
-            "Stopped. The same command goes on from here",
-            json!({}),
-        );
+        report.tell("done", "Stopped. Run the same command to resume", json!({}));
         Ok(true)
     })
 }
@@ -146,7 +142,7 @@ impl<'a> Follower<'a> {
                 }
                 // Keep running, so that acks are still observed while the new side is full.
                 Err(failure) if failure.is_out_of_space() => {
-                    report.warn(failure.at("waiting for room"))
+                    report.warn(failure.at("waiting for free space"))
                 }
                 Err(failure) => return Err(report.placed(failure)),
             }

@@ -51,7 +51,7 @@ pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bo
     is_clear &= !equal.contains(&false);
     let text = if is_clear {
         format!(
-            "Nothing stands in the way. Copies with each message of their originals: {}",
+            "No blockers found. Copies that have every message of their originals: {}",
             counted(equal.len(), "stream")
         )
     } else {
@@ -103,8 +103,8 @@ pub(super) async fn report_obstacles(own: &Migration, survey: &Survey) -> Result
         let mut all = Vec::new();
         if let Some(origin) = drained_origin(own, original).await {
             all.push(format!(
-                "it would go on taking the messages of {origin} on the old side, and the new side \
-                 would never get them. Move the two together, or disconnect {origin} first"
+                "it would keep receiving the messages of {origin} on the old side, and the new \
+                 side would never get them. Move the two together, or disconnect {origin} first"
             ));
         }
         let feeds = |it: &&StreamInfo| configs::fence_of(it).is_none() && republishes_into(&it.config.known, &subjects);
@@ -157,14 +157,14 @@ async fn compare(own: &Migration, original: &StreamInfo) -> Result<Option<String
     };
     let now = own.sides.old.stream_with(name, &Value::Null).await?;
     if configs::created(&now) != configs::created(original) {
-        return Err(Failure::permanent("the stream was created anew"));
+        return Err(Failure::permanent("the stream was recreated"));
     } else if copied > now.state.last_seq {
         return block("the old side has lost its last messages, which its copy has".to_owned());
     }
     let mut copy = StreamCopy::new(now);
     if let Some(sequence) = copy.find_difference(&own.sides, copied).await? {
         return block(format!(
-            "its copy differs from it at sequence {sequence}, and must be made again"
+            "its copy differs from it at sequence {sequence}, and must be recreated"
         ));
     } else if copied < last {
         return block(format!(

@@ -78,7 +78,7 @@ impl Migration {
         };
         self.are_acks_denied
             .set(self.are_acks_denied.get() || !failure.is_passing);
-        let text = "acks are not seen, so finished messages may come twice";
+        let text = "acks cannot be observed, so processed messages may be delivered twice";
         self.report.warn(failure.at(text));
         false
     }

@@ -115,7 +115,7 @@ async fn check_capacity(own: &Migration, streams: &[Movable], storage: Storage) 
         Err(failure) => {
             let replicas = counted(replicas, "replica");
             return block(format!(
-                "takes no stream with {kind} storage and {replicas} ({failure})"
+                "does not accept a stream with {kind} storage and {replicas} ({failure})"
             ));
         }
     };
@@ -142,7 +142,7 @@ async fn check_capacity(own: &Migration, streams: &[Movable], storage: Storage) 
         .as_u64()
         .filter(|max| *max > 0);
     let sizes = format!(
-        "room for {} of {kind} storage, and the streams need {}",
+        "space for {} of {kind} storage, and the streams need {}",
         bytes(room),
         bytes(all)
     );
@@ -156,7 +156,10 @@ async fn check_capacity(own: &Migration, streams: &[Movable], storage: Storage) 
     } else if largest > room || all > room && own.sides.new.server.cluster.is_empty() {
         return block(format!("has {sizes}"));
     } else if all > room {
-        let text = format!("One server of the new side has {sizes}. They fit only if they spread");
+        let text = format!(
+            "One server of the new side has {sizes}. They fit only if they are \
+                            spread over several servers"
+        );
         own.report.tell("note", text, json!({ "storage": kind }));
     }
     Ok(true)

@@ -155,10 +155,10 @@ async fn restore_stream(old: &Side, name: &str, epoch: u64, has_changed: &mut bo
         match configs::fence_of(&original) {
             None => return Ok(()),
             Some(it) if it.epoch > epoch => {
-                return Err(Failure::obstacle("a later cut-over has it"));
+                return Err(Failure::obstacle("a later cut-over owns it"));
             }
             Some(_) if asked_at.elapsed() > lease(old) => {
-                return Err(Failure::transient("the old side answers too slowly"));
+                return Err(Failure::transient("the old side responds too slowly"));
             }
             Some(_) => *has_changed = true,
         }

@@ -98,9 +98,9 @@ pub(super) fn sources_without_position<'a>(
 /// The error text for a source with an unknown position. It follows the stream's name.
 pub(super) fn unknown_position(own: &Migration, stream: &str, origin: &str) -> String {
     format!(
-        "it is not known how far it has taken {origin}. Let the old side reach {origin} while that \
-         takes no messages, or give the last sequence that it has taken with --source-position \
-         {}=SEQUENCE. If {origin} is a work queue, that is 0",
+        "it is not known how far it has copied {origin}. Let the old side reach {origin} while \
+         that receives no messages, or give the last sequence that it has copied with \
+         --source-position {}=SEQUENCE. If {origin} is a work queue, that is 0",
         position_name(own, stream, origin)
     )
 }

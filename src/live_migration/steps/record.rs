@@ -81,7 +81,7 @@ pub(super) type Kinds = [(Storage, i64)];
 /// How long confirmed ownership stays valid. A later run needs at least this long before it opens
 /// or rolls back, because it asks this run to stop and then waits.
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
-const TAKEN_OVER: &str = "a later run has the cut-over now";
+const TAKEN_OVER: &str = "a later run owns the cut-over now";
 
 /// If this run has no stream selection, adopts that of earlier runs.
 pub(super) async fn recall(new: &Side, selection: &mut Selection, report: &Report) -> Result<()> {
@@ -105,7 +105,7 @@ pub(super) async fn recall(new: &Side, selection: &mut Selection, report: &Repor
     selection.drops_placement = given.drops_placement || is_dropped;
     if *selection != given {
         let text = format!(
-            "This run has {}, as an earlier one has chosen",
+            "This run has {}, as selected by an earlier run",
             selection.flags()
         );
         report.tell("note", text, json!({}));
@@ -309,15 +309,16 @@ impl CutOver {
         let text = match &self.decider {
             _ if self.epoch > epoch => return Err(Failure::permanent(TAKEN_OVER)),
             _ if self.phase == Phase::Opening && phase == Phase::Undoing => format!(
-                "the cut-over has begun to open the new side. Finish it with --cut-over. To give \
-                 up all that the new side has, delete its streams there, and {RECORD_NAME} too"
+                "the cut-over has begun to open the new side. Finish it with --cut-over. To \
+                 discard everything on the new side, delete its streams there, and {RECORD_NAME} \
+                 too"
             ),
             own if own == decider || self.phase == Phase::Open => return Ok(()),
             Some(first) => format!(
-                "a cut-over of several accounts has not ended. Give --accounts with its file, in \
+                "a cut-over of several accounts is unfinished. Give --accounts with its file, in \
                  which {first} is the first by name"
             ),
-            None => "a cut-over of this account alone has not ended. End it without --accounts"
+            None => "a cut-over of this account alone is unfinished. Finish it without --accounts"
                 .to_owned(),
         };
         Err(Failure::obstacle(text))
@@ -333,8 +334,11 @@ async fn read_with_sequence(new: &Side) -> Result<(Record, u64)> {
     let Some(message) = last_message(new, RECORD_NAME).await? else {
         return Ok(Default::default());
     };
-    let invalid =
-        |_| Failure::permanent(format!("the new side's stream {RECORD_NAME} is no record"));
+    let invalid = |_| {
+        Failure::permanent(format!(
+            "the new side's stream {RECORD_NAME} is not a migration record"
+        ))
+    };
     let record = serde_json::from_slice(&message.data).map_err(invalid)?;
     Ok((record, message.seq))
 }
@@ -431,7 +435,7 @@ async fn create(new: &Side, kinds: &Kinds) -> Result<()> {
     }
     result.map_err(|it| {
         it.at(format_args!(
-            "the record of the move needs the stream {RECORD_NAME}"
+            "the migration record needs the stream {RECORD_NAME}"
         ))
     })
 }

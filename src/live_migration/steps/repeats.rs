@@ -27,8 +27,8 @@ pub(super) fn are_allowed(limit: Option<u64>, repeats: u64, report: &Report) -> 
         return true;
     };
     let text = format!(
-        "Up to {} would come again, and --max-repeats allows {}. Let the command follow until the \
-         consumers have finished their oldest messages",
+        "Up to {} would be redelivered, and --max-repeats allows {}. Let the command follow until \
+         the consumers have finished their oldest messages",
         counted(repeats, "finished message"),
         count(limit)
     );
@@ -112,7 +112,7 @@ pub(super) async fn count_with_acks(
 pub(super) fn report_expected_repeats(own: &Migration, stream: &str, consumer: &str, count: u64) {
     let messages = counted(count, "finished message");
     let text = format!(
-        "{stream}: after a cut-over now, up to {messages} would come again to the consumer {consumer}"
+        "{stream}: after a cut-over now, up to {messages} would be redelivered to the consumer {consumer}"
     );
     let fields = json!({ "stream": stream, "consumer": consumer, "messages": count });
     own.report.tell("repeats_ahead", text, fields);

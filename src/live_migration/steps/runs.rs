@@ -151,7 +151,7 @@ pub(super) async fn claim(own: &Migration, kinds: &Kinds, streams: &[&str]) -> R
     let add = |record: &mut Record| {
         if is_cutting_over(record) {
             return Err(Failure::permanent(
-                "another run is in the midst of its cut-over",
+                "another run is in the middle of its cut-over",
             ));
         }
         // An active run stays in the record until its final save.

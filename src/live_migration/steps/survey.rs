@@ -139,7 +139,8 @@ impl Survey {
             own.report.warn(text);
         }
         for name in &self.of_mqtt {
-            let text = "stays behind. MQTT sessions and retained messages move only with a stop";
+            let text =
+                "is not migrated. MQTT sessions and retained messages can only be migrated offline";
             own.report.emit_for_stream("note", name, text);
         }
         for (name, why) in &self.blocked {
@@ -199,7 +200,7 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
     let release = &new.server.trunkline;
     if !new.server.is_trunkline() {
         return Err(Failure::permanent(
-            "--to must name Trunkline, and names another server",
+            "--to must point to Trunkline, but points to another kind of server",
         ));
     } else if !release.is_empty() && !is_at_least(release, [0, 6]) {
         let text = "the new side needs Trunkline 0.6 or later. For 0.5, use the command of 0.5";
@@ -273,8 +274,9 @@ pub(super) async fn stream_status(
                 }
                 false if is_own => {
                     return Ok(StreamStatus::Blocked(format!(
-                        "it has moved before, and takes publishes on the old side again. The new side \
-                         lacks those that came since; the old stream ends at sequence {}",
+                        "it was moved earlier, and is accepting publishes on the old side again. \
+                         The new side lacks the messages published since; the old stream ends at \
+                         sequence {}",
                         original.state.last_seq
                     )));
                 }
@@ -346,7 +348,7 @@ fn obstacle(own: &Migration, original: &StreamInfo, all: &[ConsumerInfo]) -> Opt
     let wanted = configs::of_copy(original, &own.sides);
     let stream = match config::check(wanted, &account, &ServerLimits::default()) {
         Ok(stream) => stream,
-        Err(error) => return Some(format!("Trunkline refuses it ({})", error.description)),
+        Err(error) => return Some(format!("Trunkline rejects it ({})", error.description)),
     };
     let around = Surroundings {
         stream: &stream,
@@ -364,7 +366,7 @@ fn obstacle(own: &Migration, original: &StreamInfo, all: &[ConsumerInfo]) -> Opt
         let why =
             (consumer.config.unknown.clone()).or_else(|| Some(refusal?.description.into()))?;
         Some(format!(
-            "Trunkline refuses its consumer {} ({why})",
+            "Trunkline rejects its consumer {} ({why})",
             consumer.name
         ))
     })

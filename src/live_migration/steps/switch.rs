@@ -47,13 +47,13 @@ fn check_script(word: &str) -> Result<()> {
     let is_script = interpreter.is_some() || word.ends_with(".sh");
     let why = match interpreter {
         _ if is_script && line.ends_with(b"\r") => {
-            "has the line ends of Windows (CRLF). Save it with LF"
+            "has Windows line endings (CRLF). Save it with LF"
         }
         _ if is_script && line.starts_with(b"\xef\xbb\xbf") => {
             "begins with a byte order mark. Save it without one"
         }
         Some(program) if !Path::new(program).exists() => {
-            "names an interpreter in its first line that is missing"
+            "names a missing interpreter in its first line"
         }
         _ => return Ok(()),
     };
@@ -69,7 +69,7 @@ pub(super) fn begin(command: &str) -> Result<Child> {
         .stdout(std::io::stderr());
     shell
         .spawn()
-        .map_err(|error| Failure::from(error).at("The switch has not started: sh"))
+        .map_err(|error| Failure::from(error).at("The switch could not be started: sh"))
 }
 
 /// Polls the command's exit status. Returns `None` while it is running.
@@ -82,7 +82,7 @@ pub(super) fn result(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
     Some(match status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::permanent(format!(
-            "The switch has failed with {status}"
+            "The switch failed with {status}"
         ))),
         Err(error) => Err(error.into()),
     })

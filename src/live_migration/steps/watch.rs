@@ -219,7 +219,7 @@ pub(super) async fn run(
         loop {
             if !matches!(switch, Ok(None)) {
                 match switch::result(&mut switch) {
-                    Some(Ok(())) => report.tell("switched", "The switch has succeeded", json!({})),
+                    Some(Ok(())) => report.tell("switched", "The switch succeeded", json!({})),
                     Some(Err(failure)) => return Err(failure),
                     None => {}
                 }
@@ -231,7 +231,7 @@ pub(super) async fn run(
             is_seen.set(looked.is_ok());
             if looked.is_err() {
                 report.warn(
-                    "the old side does not answer, which is right if the switch has stopped it",
+                    "the old side is not responding, which is expected if the switch stopped it",
                 );
             }
             if is_last {
@@ -406,7 +406,7 @@ impl Watched {
             return Ok(());
         } else if is_open && self.has_moved && is_given_up(own, name).await {
             self.is_given_up = true;
-            let text = "is gone from the new side, so it serves on the old side again";
+            let text = "is gone from the new side, so it is active on the old side again";
             left_behind.note_change(own, name, text);
             return Ok(());
         }
@@ -422,7 +422,7 @@ impl Watched {
                 Err(failure) if is_open && !failure.is_passing => {
                     self.is_given_up = true;
                     let text = format!(
-                        "takes publishes on the old side, and refuses the fence: {failure}"
+                        "accepts publishes on the old side, and cannot be fenced: {failure}"
                     );
                     left_behind.note_change(own, name, &text);
                     return Ok(());
@@ -528,13 +528,14 @@ async fn report_late_deliveries(own: &Migration, streams: &BTreeMap<String, Vec<
     });
     if let Err(failure) = all(each).await {
         own.report
-            .warn(failure.at("it is not known how far the old consumers have gone on"));
+            .warn(failure.at("it is not known how far the old consumers have advanced"));
     }
 }
 
 pub(super) fn report_repeats(own: &Migration, stream: &str, consumer: &str, count: u64) {
     let messages = counted(count, "message");
-    let text = format!("{stream}: up to {messages} may come twice to the consumer {consumer}");
+    let text =
+        format!("{stream}: up to {messages} may be delivered twice to the consumer {consumer}");
     let fields = json!({ "stream": stream, "consumer": consumer, "messages": count });
     own.report.tell("repeats", text, fields);
 }

@@ -156,16 +156,16 @@ impl Export {
         if session.has_ended(self.now) {
             return;
         } else if id.contains(|it: char| it.is_whitespace() || ".*>".contains(it)) {
-            return leave("the session with an id that nats-server refuses:");
+            return leave("the session with an id that nats-server rejects:");
         }
         if session.expires() {
             leave("the expiry of the session");
         }
         if any(StoredSession::has_replaced_queue) {
-            leave("the queued messages of a subscription that has QoS 0 by now, for");
+            leave("the queued messages of a subscription that now has QoS 0, for");
         }
         if any(StoredSession::has_unreleased_publish) {
-            leave("what keeps a repeated message of QoS 2 from coming twice, for the publisher");
+            leave("the QoS 2 deduplication state of the publisher");
         }
         let mut client = Client {
             hash: server_hash(&id),
@@ -175,7 +175,7 @@ impl Export {
         };
         client.subscribe(session, parts, &mut leave);
         if any(|part| part.in_flight().any(|it| it.pins_message())) {
-            leave("the repetition of unacknowledged retained messages to");
+            leave("the redelivery of unacknowledged retained messages to");
         }
         for (part, offset) in parts.iter().zip(&self.offsets) {
             for sent in part.iter().flat_map(|it| it.in_flight()) {
@@ -247,7 +247,7 @@ impl Export {
         let mut text = Vec::new();
         let mut headers = Vec::new();
         if !topic::to_topic(subject, &mut text) || has_escape(subject) {
-            count("messages with a topic that nats-server refuses");
+            count("messages with a topic that nats-server rejects");
             return Ok(());
         } else if envelope.expiry.is_some() || envelope.properties.is_some() {
             count("the MQTT 5 properties or the expiry of messages");
@@ -406,7 +406,7 @@ impl Client {
             let qos = SubscriptionOptions(own.options).qos();
             let text = String::from_utf8_lossy(pattern);
             if !own.group.is_empty() || has_escape(pattern) {
-                leave(&format!("the shared or refused subscription {text:?} of"));
+                leave(&format!("the shared or rejected subscription {text:?} of"));
                 continue;
             } else if own.identifier != 0 || own.options != qos {
                 leave(&format!("the options of the subscription {text:?} of"));

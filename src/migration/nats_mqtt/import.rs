@@ -189,8 +189,8 @@ impl Import {
             let is_good = *qos <= 2 && is_filter(pattern);
             self.notes.extend((!is_good).then(|| {
                 format!(
-                    "left out: the subscription {pattern:?} of {:?}, which is no filter here, or \
-                     would be shared",
+                    "left out: the subscription {pattern:?} of {:?}, which is not a valid filter \
+                     here, or would be shared",
                     record.id
                 )
             }));
@@ -229,7 +229,7 @@ impl Import {
             Some(client) if client.releases.contains(&id) => {}
             Some(client) if client.releases.len() < IN_FLIGHT_MAX => client.releases.push(id),
             Some(client) => self.losses.push(format!(
-                "the client {:?} awaits too many releases: that of {id} cannot move",
+                "the client {:?} has too many pending releases: the one for {id} cannot move",
                 client.record.id
             )),
             None => self.counts.stray_releases += 1,

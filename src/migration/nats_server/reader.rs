@@ -218,7 +218,7 @@ impl<'a> NatsReader<'a> {
                         break;
                     };
                     findings.lose(format_args!(
-                        "msgs/{number}.blk is damaged in {bad} bytes behind message {}",
+                        "msgs/{number}.blk has {bad} damaged bytes after message {}",
                         self.stream.last
                     ))?;
                     continue;
@@ -234,7 +234,7 @@ impl<'a> NatsReader<'a> {
                         self.pass_on(sequence, &message, each)?;
                     }
                     Content::Unusable if is_alive => {
-                        findings.lose(format_args!("message {sequence} has no valid subject"))?;
+                        findings.lose(format_args!("message {sequence} has an invalid subject"))?;
                     }
                     _ => {}
                 }
@@ -243,11 +243,11 @@ impl<'a> NatsReader<'a> {
             let last = self.stream.last;
             if bad > 0 && blocks.last() == Some(number) && records.is_torn() {
                 findings.notes.push(format!(
-                    "msgs/{number}.blk ends with {bad} bytes of a write that was not finished"
+                    "msgs/{number}.blk ends with {bad} bytes of an incomplete write"
                 ));
             } else if bad > 0 {
                 findings.lose(format_args!(
-                    "msgs/{number}.blk is damaged in its last {bad} bytes, behind message {last}"
+                    "msgs/{number}.blk is damaged in its last {bad} bytes, after message {last}"
                 ))?;
             }
         }
@@ -350,13 +350,15 @@ impl<'a> Files<'a> {
             return Ok(Err("its meta.inf or meta.sum is missing".to_owned()));
         };
         if meta::sum(name, &file).as_bytes() != sum {
-            return Ok(Err("its meta.inf does not fit its meta.sum".to_owned()));
+            return Ok(Err("its meta.inf does not match its meta.sum".to_owned()));
         }
         let Some(key_file) = read("meta.key")? else {
             return Ok(Ok((file, None)));
         };
         if self.keys.key.is_none() {
-            return Err("it is encrypted: name the configuration with its key, with -c".to_owned());
+            return Err(
+                "it is encrypted: pass the configuration that has its key with -c".to_owned(),
+            );
         }
         let seed = Seed::read(&key_file, self.keys, &self.entry.account, owner);
         let opened = seed.and_then(|seed| Some((seed.open(&file)?, Some(seed))));
@@ -397,7 +399,7 @@ impl<'a> Files<'a> {
             let owner = Owner::Block(&self.entry.name, number);
             match Seed::read(&key_file, self.keys, &self.entry.account, owner) {
                 Some(seed) => seed.apply_to_block(&mut bytes),
-                None => return Ok(Err(format!("no key opens msgs/{number}.key"))),
+                None => return Ok(Err(format!("no key decrypts msgs/{number}.key"))),
             }
         }
         Ok(block::unpack(bytes).map_err(|why| format!("it cannot be unpacked: {why}")))

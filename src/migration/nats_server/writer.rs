@@ -46,7 +46,7 @@ impl<'a> NatsWriter<'a> {
     ) -> Result<NatsWriter<'a>, Failure> {
         let path = inside(&inside(root, account)?.join("streams"), name)?;
         if path.exists() {
-            return Err("the store has two directories of it".to_owned().into());
+            return Err("the store has two directories for it".to_owned().into());
         }
         create(&path.join("msgs"))?;
         create(&path.join("obs"))?;
@@ -156,7 +156,9 @@ impl Writer for NatsWriter<'_> {
 /// Joins `name` to `directory`. nats-server does not escape names, so unsafe ones are rejected.
 fn inside(directory: &Path, name: &str) -> Result<PathBuf, String> {
     if ["", ".", ".."].contains(&name) || name.contains(['/', '\0']) {
-        Err(format!("nats-server can have no directory {name:?}"))
+        Err(format!(
+            "nats-server cannot have a directory named {name:?}"
+        ))
     } else {
         Ok(directory.join(name))
     }

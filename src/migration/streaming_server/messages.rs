@@ -75,7 +75,7 @@ impl<'a> Slices<'a> {
             self.read_slice(*number, &mut walk, findings, each)?;
         }
         findings.notes.extend(walk.gaps.map(|(count, first)| {
-            format!("sequences that no file has: {count}. The first one is {first}")
+            format!("sequences missing from all files: {count}. The first one is {first}")
         }));
         Ok(walk.last)
     }
@@ -195,7 +195,7 @@ pub(crate) fn report_rest(
     if flaw != Flaw::Unfinished || !may_be_torn {
         return findings.lose(format_args!("{file}, from byte {offset} on: {flaw}"));
     }
-    let note = format!("{file} ends with {bytes} bytes of a write that was not finished");
+    let note = format!("{file} ends with {bytes} bytes of an incomplete write");
     findings.notes.push(note);
     Ok(())
 }

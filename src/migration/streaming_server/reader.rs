@@ -51,7 +51,7 @@ impl<'a> ChannelReader<'a> {
     ) -> Result<ChannelReader<'a>, Failure> {
         let channel = entry.path.file_name().and_then(|name| name.to_str());
         let channel = channel.filter(|name| mapping::is_channel(name));
-        let channel = channel.ok_or_else(|| "its name is no valid subject".to_owned())?;
+        let channel = channel.ok_or_else(|| "its name is not a valid subject".to_owned())?;
         let config = mapping::channel_config(channel, &store.options);
         let config = config::check(config, &AccountLimits::default(), &ServerLimits::default());
         let config = config.map_err(|error| error.description.into_owned())?;
@@ -132,7 +132,7 @@ impl<'a> ChannelReader<'a> {
             let cause = if keys.is_empty() {
                 "name the old server's encryption_key, as a flag or in its file"
             } else {
-                "the key does not open it"
+                "the key does not decrypt it"
             };
             return Err(format!(
                 "message {sequence} is encrypted: {cause}. If the old server has never had a key, \

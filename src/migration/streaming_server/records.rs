@@ -216,7 +216,7 @@ impl Record<'_> {
 impl fmt::Display for Flaw {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Flaw::Unfinished => "the file is cut",
+            Flaw::Unfinished => "the file is truncated",
             Flaw::Version => "the file does not begin with version 1",
             Flaw::Size => "the size of a record is wrong",
             Flaw::Checksum => "the checksum of a record is wrong",

@@ -41,7 +41,7 @@ impl StreamingStore {
         match &info {
             Ok(info) if info.node_id.is_empty() => {}
             Ok(_) => lose(format!(
-                "{} is of a node of a cluster. Its durables, and perhaps its newest messages, are \
+                "{} belongs to a cluster node. Its durables, and perhaps its newest messages, are \
                  in a Raft log, which is not read",
                 root.display()
             ))?,

@@ -106,7 +106,11 @@ fn a_follower_waits_for_room() {
     flood(&mut old, 100, |_| "S".to_owned());
     let mut run = pair.begin(&[]);
     let warning = run.await_event("warning");
-    assert!(warning["text"].to_string().contains("waiting for room"));
+    assert!(
+        warning["text"]
+            .to_string()
+            .contains("waiting for free space")
+    );
     new.must("STREAM.DELETE.OTHER", "");
     run.await_event("following");
     assert_eq!(new.state("S")["messages"], 100);

@@ -85,7 +85,7 @@ fn no_run_takes_the_streams_of_a_cut_over_that_is_under_way() {
     let mut cut_over = pair.begin(&["--cut-over", "--ack-wait", "5m"]);
     cut_over.await_event("pausing");
     let events = pair.begin(&[]).end(2);
-    events.assert_says("error", "in the midst of its cut-over");
+    events.assert_says("error", "in the middle of its cut-over");
     old.ack(&job, "+ACK");
     cut_over.end(0);
 }

@@ -106,7 +106,7 @@ fn creds_log_in() {
     .end(0);
     let empty = write(&folder, "empty.creds", "");
     let refused = Run::begin(&from, &to, &["--from-creds", &empty]).end(2);
-    refused.assert_says("error", "has no seed of a user");
+    refused.assert_says("error", "contains no user seed");
 }
 
 #[test]

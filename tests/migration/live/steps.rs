@@ -59,7 +59,7 @@ fn a_stream_of_the_new_side_is_refused_by_name() {
     let swapped = Run::begin(&pair.new.server().url(), &pair.old.server().url(), &[]);
     swapped
         .end(2)
-        .assert_says("error", "--to must name Trunkline");
+        .assert_says("error", "--to must point to Trunkline");
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn the_dry_run_names_what_will_not_move() {
         std::thread::park_timeout(Duration::from_millis(50));
     }
     let events = run.end(1);
-    events.assert_says("note", "$MQTT_sess: stays behind");
+    events.assert_says("note", "$MQTT_sess: is not migrated");
     events.assert_says("note", "LOGS: a client publishes on LOGS without waiting");
     events.assert_says("note", "cannot pause consumers");
     events.assert_says(
@@ -115,7 +115,7 @@ fn an_abort_puts_back_what_a_killed_cut_over_has_changed() {
 
     pair.begin(&["--abort"])
         .end(0)
-        .assert_says("done", "1 stream put back");
+        .assert_says("done", "1 stream restored");
     assert_serves(&mut old, &before);
     assert_eq!(pair.new.client().must("STREAM.NAMES", "")["total"], 0);
 }
@@ -185,7 +185,7 @@ fn a_failed_switch_gives_an_exit_code() {
     let events = pair
         .begin(&["--cut-over", "--switch", "echo no JSON; exit 3"])
         .end(1);
-    events.assert_says("error", "The switch has failed with exit status: 3");
+    events.assert_says("error", "The switch failed with exit status: 3");
     assert_eq!(pair.new.client().store("t", b"")["seq"], 2);
 }
 

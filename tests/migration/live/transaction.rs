@@ -445,6 +445,6 @@ fn the_watch_leaves_a_stream_alone_that_an_abort_has_put_back() {
     pair.new.client().must("STREAM.DELETE.S", "");
     pair.begin(&["--abort"]).end(0);
     run.end(1)
-        .assert_says("changed", "serves on the old side again");
+        .assert_says("changed", "is active on the old side again");
     assert!(serves(&mut old, "S"));
 }

@@ -211,7 +211,11 @@ fn an_unfinished_write_is_dropped_with_a_note() {
     }
     let paths = [&site.old, &new].map(|path| path.to_str().expect("it is text"));
     let report = site.run(&["store", "import", paths[0], paths[1]], 0);
-    assert_eq!(report.matches("16 bytes of a write").count(), 2, "{report}");
+    assert_eq!(
+        report.matches("16 bytes of an incomplete write").count(),
+        2,
+        "{report}"
+    );
     assert_streams(&site.start());
 }
 
@@ -231,7 +235,7 @@ fn a_wrong_key_or_limit_is_refused() {
     let site = Site::new();
     for (lines, cause) in [
         (LIMITS.to_owned(), "name the old server's encryption_key"),
-        (format!("{KEY}2"), "the key does not open it"),
+        (format!("{KEY}2"), "the key does not decrypt it"),
         (format!("limits {{ max_msgs: 6 }}\n{KEY}"), "higher limits"),
     ] {
         site.configure(&lines, "");
