@@ -78,7 +78,9 @@ impl fmt::Display for Error {
             Error::Missing(name) => write!(f, "the object {name} is missing"),
             Error::Damaged(name) => write!(f, "the object {name} is damaged"),
             Error::Refused(name, why) => write!(f, "the object {name} cannot be read: {why}"),
-            Error::Stream(TapError::Wait) => f.write_str("it waits for its disk or its replicas"),
+            Error::Stream(TapError::Wait) => {
+                f.write_str("it is waiting for its disk or its replicas")
+            }
             Error::Stream(TapError::Elsewhere) => {
                 f.write_str("it is offline, or has left this server")
             }

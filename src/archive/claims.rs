@@ -31,7 +31,7 @@ impl Claim {
             }
             .save_next(host, writer);
         };
-        let damaged = "the file %archive of the store is damaged. Remove it, and all streams are archived anew";
+        let damaged = "the file %archive of the store is damaged. Remove it, and all streams are archived again";
         Claim::parse(text.trim()).ok_or_else(|| Error::Unavailable(damaged.to_owned()))
     }
 

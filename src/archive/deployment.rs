@@ -89,7 +89,7 @@ impl Deployment {
             return Err(Error::Unavailable(match (known.contains(&0), configured) {
                 (true, _) => "the archive is not encrypted, and a key is configured. A new key needs a new prefix",
                 (_, 0) => "the archive is encrypted, and no key is configured",
-                _ => "the archive is encrypted with another key. A new key needs a new prefix",
+                _ => "the archive is encrypted with a different key. A new key needs a new prefix",
             }.to_owned()));
         }
         own.discarded = own.names(DISCARDED, names::number)?;

@@ -421,8 +421,8 @@ impl Survey {
         if own.reached.is_none() && record.is_none() {
             if own.manifests.is_empty() && self.target().is_none() && objects.manifests.is_empty() {
                 reader.faults.insert(format!(
-                    "streams/{number:016x} has no manifest: its first upload has not ended, or its \
-                     manifests are lost"
+                    "streams/{number:016x} has no manifest: its first upload has not finished, or \
+                     its manifests are lost"
                 ));
             }
             return Ok(None);

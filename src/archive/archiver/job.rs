@@ -132,7 +132,8 @@ fn open(setup: &Setup, host: &dyn Host) -> Result<Deployment, Error> {
         .unwrap_or(Claim::saved(host, setup.writer)?.store);
     let deployment = Deployment::open(Arc::clone(&setup.bucket), id, setup.key.as_deref())?;
     if deployment.discarded.contains(&setup.writer) {
-        let text = "an operator has discarded the points of this server. If it is the original, restart it";
+        let text =
+            "an operator discarded this server's restore points. If it is the original, restart it";
         return Err(Error::Unavailable(text.to_owned()));
     }
     deployment.announce_key().map(|()| deployment)

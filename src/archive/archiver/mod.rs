@@ -223,7 +223,7 @@ impl Archiver {
                 self.recorder.begin(last, readable);
                 let id = job.deployment.as_ref().expect("it is open").id;
                 let writer = self.setup.writer;
-                self.log(Level::Info, format!("is that of deployment {id:016x}, and this server is its writer {writer:016x}"));
+                self.log(Level::Info, format!("belongs to deployment {id:016x}, and this server is its writer {writer:016x}"));
                 self.collect_at = now.after(FIRST_COLLECTION_AFTER);
                 self.claim_at = now.after(HOUR);
                 self.finish_check(job.deployment, &check, now);
@@ -302,7 +302,7 @@ impl Archiver {
                 Some(seconds) => format!("no server has confirmed it for {seconds} s"),
                 None => "no server has uploaded it".to_owned(),
             };
-            let why = "Check that its leader has the block `archive`, and reaches the bucket";
+            let why = "Check that its leader has an `archive` block and can reach the bucket";
             [
                 it.account.clone(),
                 it.name.clone(),
@@ -383,8 +383,9 @@ impl Archiver {
     fn finish_check(&mut self, deployment: Option<Arc<Deployment>>, check: &ClaimCheck, now: Now) {
         self.opened = deployment.zip(check.own);
         if check.is_emptied {
-            let text = "its objects were deleted from the bucket, and its earlier points are lost";
-            self.log(Level::Error, format!("is not whole: {text}"));
+            let text =
+                "its objects were deleted from the bucket, and its earlier restore points are lost";
+            self.log(Level::Error, format!("is incomplete: {text}"));
             self.troubles.damaged = Some(text.to_owned());
         }
         if self.opened.is_none() {
@@ -419,8 +420,10 @@ impl Archiver {
         }
         if let Some(fault) = audit.lost.values().next() {
             let count = audit.lost.len();
-            let text = format!("{fault}. Streams that get a new point for such a loss: {count}");
-            self.log(Level::Error, format!("is not whole: {text}"));
+            let text = format!(
+                "{fault}. Streams that get a new restore point because of such a loss: {count}"
+            );
+            self.log(Level::Error, format!("is incomplete: {text}"));
             self.troubles.damaged.get_or_insert(text);
         }
         for number in audit.lost.into_keys() {
@@ -444,7 +447,7 @@ impl Archiver {
             }
         };
         match report.faults.first() {
-            Some(fault) => self.log(Level::Error, format!("is not whole: {fault}")),
+            Some(fault) => self.log(Level::Error, format!("is incomplete: {fault}")),
             None => self.collect_at = now.after(COLLECTION_EVERY),
         }
         self.troubles.damaged = report.faults.first().cloned();
@@ -462,7 +465,7 @@ impl Archiver {
         }
         for (number, account, name) in report.absent {
             self.log(Level::Warn, format!(
-                "keeps stream {name:?} of account {account:?}, which is gone without a deletion. If that is meant, run `trunkline archive resolve --forget {number:016x}`"
+                "keeps stream {name:?} of account {account:?}, which disappeared without being deleted. If that is intended, run `trunkline archive resolve --forget {number:016x}`"
             ));
         }
     }
@@ -487,7 +490,7 @@ impl Archiver {
     fn note_success(&mut self) {
         self.retry_millis = 0;
         if self.troubles.unreachable.take().is_some() {
-            self.log(Level::Info, "can be written again".to_owned());
+            self.log(Level::Info, "is writable again".to_owned());
         }
     }
 

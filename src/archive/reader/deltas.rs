@@ -234,6 +234,6 @@ fn fetch_part(
 
 fn spool_failure(error: io::Error) -> Error {
     Error::Unavailable(format!(
-        "a temporary file cannot be used: {error}. TMPDIR names its directory"
+        "a temporary file cannot be used: {error}. Set TMPDIR to use another directory"
     ))
 }

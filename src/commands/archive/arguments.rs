@@ -90,7 +90,7 @@ impl Arguments {
             _ => return Err(refusal()),
         };
         let config =
-            config.ok_or("archive needs -c FILE, a configuration with the block `archive`")?;
+            config.ok_or("archive needs -c FILE, a configuration with an `archive` block")?;
         Ok(Arguments {
             command,
             config,

@@ -45,7 +45,7 @@ pub(super) fn export(views: &Views, at: u64, wanted: &str, to: &Path) -> Result<
                 verdict::report(views, &survey, &findings, &reader.faults)?;
             }
             return Err(format!(
-                "the archive has no point of a stream {wanted:?}. `archive list` shows the names and periods of the streams. A deleted one needs --at with a time in its period"
+                "the archive has no restore point for stream {wanted:?}. `archive list` shows the streams and their time ranges. A deleted stream needs --at with a time in its range"
             ));
         }
         _ => {
@@ -132,8 +132,7 @@ fn write_snapshot(
     })?;
     if lost_now != lost {
         return Err(
-            "objects of the archive have changed meanwhile, so the snapshot is not whole"
-                .to_owned(),
+            "archive objects changed during the export, so the snapshot is incomplete".to_owned(),
         );
     }
     writer.finish();

@@ -84,9 +84,10 @@ pub(super) fn show_fork<'a>(claims: impl Iterator<Item = &'a Claim>) {
         ));
     }
     show_line(
-        "Without --discard, each stream gets its newest point, whichever copy has written it.",
+        "Without --discard, each stream uses its newest restore point, whichever copy wrote it.",
     );
     show_line(
-        "--discard WRITER leaves out the points of a copy, and `archive resolve` ends the fork.",
+        "--discard WRITER ignores the restore points of one copy, and `archive resolve` ends the \
+         fork.",
     );
 }

@@ -61,7 +61,7 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
         .unwrap_or_default();
     let options = jetstream.archive.as_ref();
     let options = options
-        .ok_or_else(|| format!("{} has no block `archive` in `jetstream`", arguments.config))?;
+        .ok_or_else(|| format!("{} has no `archive` block in `jetstream`", arguments.config))?;
     let source = Source::open(options, arguments)?;
     let url = options.url();
     let views = match (&source.ids[..], &arguments.command) {
@@ -127,9 +127,7 @@ fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
         .iter()
         .find(|writer| all.iter().all(|it| it.writer != **writer))
     {
-        return Err(format!(
-            "the archive has no claim of a writer {unknown:016x}"
-        ));
+        return Err(format!("the archive has no claim by writer {unknown:016x}"));
     }
     claims::resolve(deployment)?;
     show_line(
@@ -168,12 +166,14 @@ fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
         if archived.contains(id) {
             collector::forget(deployment, *id, now)?;
             show_line(format_args!(
-                "The stream {id:016x} counts as deleted now. Its points stay for the history"
+                "The stream {id:016x} is now marked as deleted. Its restore points are kept for \
+                 the history period"
             ));
         } else {
             losses::dismiss(deployment, *id)?;
             show_line(format_args!(
-                "The loss {id:016x} is dismissed. The point before it expires with the history"
+                "The loss {id:016x} is dismissed. The restore point before it expires at the end \
+                 of the history period"
             ));
         }
     }
@@ -198,7 +198,8 @@ fn spool() -> Result<Box<dyn Spool>, String> {
         .mode(0o600)
         .open(&path);
     let file = file.and_then(|file| fs::remove_file(&path).map(|()| file));
-    let file = file.map_err(|error| failure(&path)(error) + ". TMPDIR names another directory")?;
+    let file =
+        file.map_err(|error| failure(&path)(error) + ". Set TMPDIR to use another directory")?;
     Ok(Box::new(file))
 }
 

@@ -68,7 +68,7 @@ pub(super) fn plan(
     }
     for ((account, name), last) in &plan.raised {
         show_line(format_args!(
-            "Stream {name:?} of account {account:?} goes on behind sequence {last}: only a mirror \
+            "Stream {name:?} of account {account:?} continues after sequence {last}: only a mirror \
              of it has its messages from {} on",
             all[&(account.clone(), name.clone())].last + 1
         ));
@@ -113,14 +113,14 @@ pub(super) fn undelete(
         let deleted = format_time(time);
         if taken.insert(key(one)) {
             show_line(format_args!(
-                "{title} was deleted at {deleted}, and comes back, because other streams may lack \
+                "{title} was deleted at {deleted}, but is restored, because other streams may lack \
                  the results of its last messages"
             ));
             one.standing = ArchiveStatus::Whole(time - 1);
         } else if is_queue {
             reader.faults.insert(format!(
                 "{title} was deleted at {deleted} and created again, and other streams may lack \
-                 the results of its last messages. `export --at {}` gives them",
+                 the results of its last messages. `export --at {}` recovers them",
                 format_time(acks_at)
             ));
         }
@@ -199,7 +199,7 @@ impl Plan {
         } else if taken > last && position.is_some() {
             show_line(format_args!(
                 "Stream {name:?} of account {account:?} keeps its copies of {origin:?} up to \
-                 sequence {taken}, and goes on behind sequence {last}, where that stream ends"
+                 sequence {taken}, and continues after sequence {last}, where that stream ends"
             ));
             let own = self.lowered.entry(key.clone()).or_default();
             own.0.insert(source.key().into_bytes(), (last, identity));
@@ -208,8 +208,8 @@ impl Plan {
 
     pub(super) fn show_acks(&self, consumers: usize) {
         show_line(format_args!(
-            "Consumers have their acks as of {}, which all streams have reached. Consumers that \
-             get messages again: {consumers}",
+            "Consumers have their acks as of {}, which all streams have reached. Consumers with \
+             redeliveries: {consumers}",
             format_time(self.acks_at)
         ));
     }
@@ -226,7 +226,7 @@ pub(super) fn point_of(
     at: u64,
 ) -> Result<Point, String> {
     let point = reader.point_to_restore(&one.manifests, at)?;
-    point.ok_or_else(|| format!("the manifest of {} has gone meanwhile", title(one)))
+    point.ok_or_else(|| format!("the manifest of {} was deleted in the meantime", title(one)))
 }
 
 /// Writes a point's states and its last sequence to `log`.

@@ -28,7 +28,8 @@ pub(super) fn show(views: &Views, at: u64, wanted: &str) -> Result<bool, String>
     let findings = survey.named_streams(&mut reader, &is_wanted)?;
     if findings.is_empty() {
         return Err(format!(
-            "the archive has no point of a stream {wanted:?}. `archive list` shows the streams"
+            "the archive has no restore point for stream {wanted:?}. `archive list` shows the \
+             streams"
         ));
     }
     for one in &findings {
@@ -38,7 +39,7 @@ pub(super) fn show(views: &Views, at: u64, wanted: &str) -> Result<bool, String>
             show_line(format_args!("{}  deleted", format_time(time)));
         }
     }
-    show_line("To see all points just before an earlier time, add --at TIME");
+    show_line("To see all restore points just before an earlier time, add --at TIME");
     verdict::report(views, &survey, &findings, &reader.faults)
 }
 

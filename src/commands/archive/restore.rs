@@ -63,7 +63,8 @@ pub(super) fn restore(
     let written = write_store(&views, arguments, &staging, to, keys);
     let is_whole = written.map_err(|why| match downloads.kept() {
         Some(path) => format!(
-            "{why}. No store was written. The same command goes on with the downloads in {}",
+            "{why}. No store was written. Run the same command again to resume with the downloads \
+             in {}",
             path.display()
         ),
         None => format!("{why}. No store was written"),
@@ -73,7 +74,7 @@ pub(super) fn restore(
     let faults = if is_whole {
         ""
     } else {
-        ", WITH THE FAULTS ABOVE"
+        ", WITH THE ERRORS ABOVE"
     };
     show_line(format_args!("The store is in {}{faults}", path.display()));
     Ok(is_whole)
@@ -99,7 +100,9 @@ fn write_store(
             verdict::report(views, &survey, &findings, &reader.faults)?;
         }
         return Err(
-            "the archive has no stream at that time. `archive list` shows their periods".to_owned(),
+            "the archive has no stream at that time. `archive list` shows their time \
+             ranges"
+                .to_owned(),
         );
     }
     let mut plan = plan::plan(&mut reader, &findings, at)?;
@@ -269,7 +272,7 @@ impl Restorer<'_> {
                     let held = [messages, log.state().bytes, most];
                     for (key, limit) in make_room(&mut point.states, held) {
                         show_line(format_args!(
-                            "{} gets {key} {limit}, so that its finished jobs push out no others. \
+                            "{} gets {key} {limit}, so that its finished jobs do not evict others. \
                              Lower that again when they are done",
                             verdict::title(one)
                         ));

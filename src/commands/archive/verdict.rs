@@ -15,13 +15,13 @@ pub(super) fn show_left_out(findings: &[StreamFinding]) {
     for one in findings.iter().filter(|it| !it.name.is_empty()) {
         let why = match one.standing {
             ArchiveStatus::Deleted(time) => format!("it was deleted at {}", format_time(time)),
-            ArchiveStatus::Excluded => "its metadata keeps it out of the archive".to_owned(),
+            ArchiveStatus::Excluded => "its metadata excludes it from the archive".to_owned(),
             ArchiveStatus::New(time) => format!(
-                "it was created at {}, and has no point yet",
+                "it was created at {}, and has no restore point yet",
                 format_time(time)
             ),
             ArchiveStatus::Superseded => format!(
-                "the deployment does not have it any more, and it is empty or has a successor. Its id is {:016x}",
+                "it no longer exists in the deployment, and it is empty or has a successor. Its id is {:016x}",
                 one.number
             ),
             _ => continue,
@@ -63,18 +63,18 @@ pub(super) fn report(
         (Some(newest), Some(until)) => {
             let until = if until == u64::MAX { newest } else { until };
             show_line(format_args!(
-                "Every stream is whole up to {}",
+                "Every stream is complete up to {}",
                 format_time(until)
             ));
             return Ok(true);
         }
         (None, _) => show_line(
-            "UNKNOWN: the completeness is unknown, because the archive has no checkpoint of that time. \
-             A stream or its last changes may be missing. The checkpoints are lost or older than \
-             the history, or a server before 0.6 wrote the archive",
+            "UNKNOWN: the completeness is unknown, because the archive has no checkpoint for that \
+             time. A stream or its last changes may be missing. The checkpoints are lost or older \
+             than the history, or a server before 0.6 wrote the archive",
         ),
         (Some(newest), None) => show_line(format_args!(
-            "NOT WHOLE. Streams with a gap: {}, faults: {}, losses: {losses}. The last checkpoint is of {}",
+            "INCOMPLETE. Streams with a gap: {}, errors: {}, losses: {losses}. The last checkpoint is from {}",
             gaps.len(),
             faults.len() + usize::from(is_open),
             format_time(newest)
@@ -116,22 +116,24 @@ fn show_loss(views: &Views, one: &StreamFinding, loss: &ArchivedLoss) {
 fn gap_of(one: &StreamFinding) -> Option<String> {
     let text = match one.standing {
         ArchiveStatus::Behind(time) => format!(
-            "is whole only up to {}: no server has confirmed it since",
+            "is complete only up to {}: no server has confirmed it since",
             format_time(time)
         ),
-        ArchiveStatus::Broken(0) => "lacks messages, because objects with them are lost".to_owned(),
+        ArchiveStatus::Broken(0) => {
+            "is missing messages, because the objects that held them are lost".to_owned()
+        }
         ArchiveStatus::Broken(time) => format!(
-            "is whole only up to {}: objects with later changes are lost",
+            "is complete only up to {}: objects with later changes are lost",
             format_time(time)
         ),
-        ArchiveStatus::Missing(0) => "is missing: it has no point that can be read".to_owned(),
+        ArchiveStatus::Missing(0) => "is missing: it has no readable restore point".to_owned(),
         ArchiveStatus::Missing(time) => format!(
-            "is missing: it should be there since {}, and has no point that can be read",
+            "is missing: it should have been archived since {}, and has no readable restore point",
             format_time(time)
         ),
         ArchiveStatus::Gone(time) => format!(
-            "is whole only up to {}, and is gone from the deployment without a deletion. If that \
-             is meant, run `archive resolve --forget {:016x}`",
+            "is complete only up to {}, and disappeared from the deployment without being deleted. \
+             If that is intended, run `archive resolve --forget {:016x}`",
             format_time(time),
             one.number
         ),

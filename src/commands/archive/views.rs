@@ -103,7 +103,7 @@ impl<'a> Source<'a> {
             let then = self.rank(&undeleted)?;
             if then > now {
                 show_line(
-                    "The bucket's earlier versions give more than its present objects, so these are read",
+                    "Earlier object versions in the bucket hold more data than the current objects, so they are read instead",
                 );
             }
             if then >= now {

@@ -22,7 +22,7 @@ pub(super) fn examine(identity: &Identity, config: &str) -> Option<Finding> {
     let options = options
         .inspect_err(|why| {
             show_line(format_args!(
-                "No archive is tried, because the file cannot be used: {why}"
+                "The archive is not tested, because the file cannot be used: {why}"
             ))
         })
         .ok()?;
@@ -53,13 +53,13 @@ fn try_bucket(bucket: &S3Bucket, options: &Archive) -> Result<String, String> {
     bucket.delete(&path)?;
     if read? == content && listed?.iter().any(|it| it.name == name) {
         Ok(format!(
-            "{} has written, read, listed and deleted an object in {} ms",
+            "{} passed a write, read, list and delete test in {} ms",
             options.url(),
             clock.now().nanos() / 1_000_000
         ))
     } else {
         Err(format!(
-            "{} does not show an object that it has just taken",
+            "{} does not return an object that was just written",
             options.url()
         ))
     }

@@ -92,8 +92,8 @@ pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
 fn stall(flushes: &[Duration]) -> Option<String> {
     let longest = flushes.iter().max().filter(|it| **it >= FLUSH_STALL)?;
     Some(format!(
-        "the disk has stalled for {:.1} s, and publishers would wait as long: look for other \
-         writers and for a limit of its operations, or use another disk",
+        "the disk stalled for {:.1} s, and publishers would wait just as long: check for other \
+         writers and for an IOPS limit, or use another disk",
         longest.as_secs_f64()
     ))
 }
@@ -232,11 +232,11 @@ impl Mount {
         let (found, remedy) = match self.kind.as_str() {
             "tmpfs" | "ramfs" => (
                 "the file system is in memory",
-                Some("streams are gone when the machine restarts: use a directory on a disk"),
+                Some("streams are lost when the machine restarts: use a directory on a disk"),
             ),
             _ if !has_barriers => (
                 "the file system is mounted without barriers",
-                Some("a power cut can take acknowledged messages: mount it with barriers"),
+                Some("a power failure can lose acknowledged messages: mount it with barriers"),
             ),
             "overlay"
                 if self
@@ -246,7 +246,9 @@ impl Mount {
             {
                 (
                     "the overlay is volatile, and ignores flushes",
-                    Some("a power cut can take acknowledged messages: put the store on a volume"),
+                    Some(
+                        "a power failure can lose acknowledged messages: put the store on a volume",
+                    ),
                 )
             }
             "fakeowner" => (
@@ -255,17 +257,18 @@ impl Mount {
             ),
             "overlay" => ("a flush waits for the file system below the overlay", None),
             "nfs" | "nfs4" | "cifs" | "9p" | "virtiofs" | "ceph" => (
-                "a flush waits for the file server, and is as safe as that",
+                "a flush waits for the file server, and is only as durable as that server",
                 None,
             ),
             kind if kind.starts_with("fuse") => (
-                "a flush is as safe as the program behind this file system",
+                "a flush is only as durable as the program that implements this file system",
                 None,
             ),
             _ => match write_cache(path).as_deref() {
                 Some("write back") => ("a flush waits until the disk has emptied its cache", None),
                 Some("write through") => (
-                    "the disk says that it needs no flush. A virtual disk may say so and be wrong",
+                    "the disk reports that it needs no flush. A virtual disk may report this \
+                     incorrectly",
                     None,
                 ),
                 _ => ("a flush waits for the disk", None),

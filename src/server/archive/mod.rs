@@ -80,7 +80,7 @@ pub fn bucket_of(options: &Options) -> Result<Option<S3Bucket>, String> {
         return Ok(None);
     };
     if keys.key.is_some() && archive.key.is_none() {
-        return Err("The store is encrypted, so the block `archive` needs a `key` too".to_owned());
+        return Err("The store is encrypted, so the `archive` block needs a `key` too".to_owned());
     }
     S3Bucket::new(archive).map(Some)
 }

@@ -168,7 +168,7 @@ impl S3Bucket {
             Failure::Silent(why) => why,
             Failure::Refused(refusal) => {
                 format!(
-                    "{} answers a {} with {}",
+                    "{} responded to a {} with {}",
                     self.url,
                     call.kind,
                     refusal.text()
@@ -219,7 +219,7 @@ impl S3Bucket {
             Ok((416, _)) => Ok((206, Vec::new())),
             Ok((_, answer)) => Err(Failure::Refused(ErrorResponse::read(status, &answer))),
             Err(error) => Err(Failure::Silent(format!(
-                "{} gives no answer to a {kind}: {error}",
+                "{} did not respond to a {kind}: {error}",
                 self.url
             ))),
         }
@@ -258,7 +258,9 @@ impl S3Bucket {
         self.try_once(&call).map_err(|failure| {
             let why = match failure {
                 Failure::Silent(why) => why,
-                Failure::Refused(refusal) => format!("the bucket answers {}", refusal.text()),
+                Failure::Refused(refusal) => {
+                    format!("the bucket responded with {}", refusal.text())
+                }
             };
             Error::Refused(name.to_owned(), why)
         })
@@ -286,7 +288,7 @@ impl S3Bucket {
             .header("x-amz-content-sha256", "UNSIGNED-PAYLOAD")
             .body(());
         let (mut head, ()) = request
-            .map_err(|error| format!("{} is no URL: {error}", self.url))?
+            .map_err(|error| format!("{} is not a URL: {error}", self.url))?
             .into_parts();
         self.signing.sign(&mut head)?;
         Ok(Request::from_parts(head, ()))
@@ -345,7 +347,7 @@ impl S3Bucket {
         let mut query = first.clone();
         let no_list = || {
             Error::Unavailable(format!(
-                "{} answers with something that is no list of S3",
+                "{} returned a response that is not an S3 listing",
                 self.url
             ))
         };

@@ -54,9 +54,9 @@ fn a_bad_bucket_is_a_trouble_that_holds_up_nothing() {
     }
     await_point(&mut client, "S");
     archive.expect("archive export S out", 0, "messages: 3");
-    archive.expect("doctor", 0, "written, read, listed and deleted");
+    archive.expect("doctor", 0, "passed a write, read, list and delete test");
     let other_key = Archive::at(mock.address, "key: secret-of-another-archive");
-    other_key.expect("doctor", 1, "encrypted with another key");
+    other_key.expect("doctor", 1, "encrypted with a different key");
     Archive::at(mock.address, "").expect("doctor", 1, "no key is configured");
 }
 
@@ -80,7 +80,7 @@ fn credentials_come_from_the_named_source_alone() {
              AWS_EC2_METADATA_SERVICE_ENDPOINT=http://{0}",
             mock.address
         ));
-        archive.expect("doctor", 0, "written, read, listed and deleted");
+        archive.expect("doctor", 0, "passed a write, read, list and delete test");
         let state = mock.state();
         let (of_bucket, others): (Vec<_>, Vec<_>) = state
             .requests
@@ -152,7 +152,8 @@ fn expensive_a_slow_listing_of_a_running_archive_is_no_gap() {
     // The command lists the bundles after it has read the checkpoints.
     mock.state().delay = Some(("bundles%2F&".to_owned(), Duration::from_secs(13)));
     std::thread::scope(|scope| {
-        let verify = scope.spawn(|| archive.expect("archive verify", 0, "Every stream is whole"));
+        let verify =
+            scope.spawn(|| archive.expect("archive verify", 0, "Every stream is complete"));
         while !verify.is_finished() {
             client.store("s", b"");
             std::thread::sleep(Duration::from_millis(200));

@@ -98,7 +98,7 @@ fn expensive_a_leader_without_the_block_is_a_trouble_and_a_gap() {
         require(text.contains(r#"kind="archive_behind""#), text)
     });
     let (_, report) = archive.restored("", 1);
-    let gap = r#"GAP: Stream "S" of account "$G" is whole only up to"#;
+    let gap = r#"GAP: Stream "S" of account "$G" is complete only up to"#;
     assert!(
         report.contains(gap) && report.contains("messages: 10"),
         "{report}"
@@ -137,7 +137,9 @@ fn expensive_a_first_upload_that_has_not_ended_names_the_other_streams() {
     }
     let (_, report) = archive.restored("", 1);
     assert_eq!(
-        report.matches("is missing: it should be there").count(),
+        report
+            .matches("is missing: it should have been archived")
+            .count(),
         4,
         "{report}"
     );
@@ -170,8 +172,8 @@ fn expensive_a_lost_bundle_costs_only_its_messages_until_the_server_makes_up_for
     }
     mock.state().objects.remove(&bundles[0]);
     std::thread::sleep(Duration::from_secs(10));
-    archive.await_answer("archive list", 0, "whole up to");
-    assert!(server.server().log().contains("is not whole: the object"));
+    archive.await_answer("archive list", 0, "complete up to");
+    assert!(server.server().log().contains("is incomplete: the object"));
     assert_eq!(
         archive.restored("", 0).0.client().state("S")["messages"],
         54
@@ -197,7 +199,7 @@ fn a_time_within_an_outage_of_the_bucket_is_a_gap() {
     server.stop("TERM");
     let (_, report) = archive.restored(&format!("--at {within}"), 1);
     assert!(
-        report.contains("messages: 3") && report.contains("is whole only up to"),
+        report.contains("messages: 3") && report.contains("is complete only up to"),
         "{report}"
     );
     archive.expect(
@@ -228,7 +230,7 @@ fn expensive_streams_that_are_ahead_of_their_origin_keep_their_messages() {
     cluster.stop_all("KILL");
 
     let (restored, report) = archive.restored("", 1);
-    assert!(report.contains("goes on behind sequence 20"), "{report}");
+    assert!(report.contains("continues after sequence 20"), "{report}");
     let mut client = restored.client();
     assert_eq!(client.state("ALL")["messages"], 121);
     assert_eq!(client.store("ORIGIN", b"new")["seq"], 21);
@@ -392,7 +394,7 @@ fn jobs_come_back_to_full_queues_new_consumers_and_deleted_queues() {
     for part in [
         "gets max_msgs 28",
         "gets max_msgs_per_subject 28",
-        "and comes back",
+        "but is restored",
     ] {
         assert!(report.contains(part), "{report}");
     }
@@ -451,7 +453,7 @@ fn expensive_a_stream_that_is_gone_without_a_deletion_comes_back_until_it_is_for
         }
     }
     server.start_again();
-    let list = archive.await_answer("archive list", 1, "without a deletion");
+    let list = archive.await_answer("archive list", 1, "without being deleted");
     assert_eq!(
         archive.restored("", 1).0.client().state("LOST")["messages"],
         2
@@ -460,7 +462,7 @@ fn expensive_a_stream_that_is_gone_without_a_deletion_comes_back_until_it_is_for
     archive.expect(
         &format!("archive resolve --forget {id}"),
         0,
-        "counts as deleted",
+        "is now marked as deleted",
     );
     let (_, report) = archive.restored("", 0);
     assert!(report.contains(r#"Left out: Stream "LOST""#), "{report}");

@@ -28,7 +28,7 @@ fn check_loss(archive: &Archive, text: &str, messages: u64) {
     archive.expect("archive resolve --forget 00000000000000ff", 2, "no stream");
     let id = word_after(&report, "--forget ");
     archive.expect(&format!("archive resolve --forget {id}"), 0, id);
-    archive.await_answer("archive verify", 0, "Every stream is whole");
+    archive.await_answer("archive verify", 0, "Every stream is complete");
 }
 
 #[test]
@@ -108,5 +108,5 @@ fn a_stream_that_a_user_deletes_and_creates_again_is_no_loss() {
         await_point(&mut server.client(), "S");
     }
     server.stop("TERM");
-    archive.expect("archive verify", 0, "Every stream is whole");
+    archive.expect("archive verify", 0, "Every stream is complete");
 }

@@ -152,7 +152,7 @@ fn await_checkpoint(archive: &Archive) {
     let now = jiff::Timestamp::now();
     eventually("a checkpoint", || {
         let (_, list) = archive.try_run("archive list");
-        let until = list.split("Every stream is whole up to ").nth(1);
+        let until = list.split("Every stream is complete up to ").nth(1);
         let until = until.and_then(|it| it.get(..24)?.parse::<jiff::Timestamp>().ok());
         require(until > Some(now), list)
     });

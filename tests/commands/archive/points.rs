@@ -75,7 +75,7 @@ fn a_restore_reaches_the_end_or_a_chosen_time() {
         r#"Left out: Stream "GONE" of account "$G": it was deleted"#,
         r#"Left out: Stream "OUT" of account "$G": its metadata"#,
         r#""RAM" of account "$G" was in memory"#,
-        "Every stream is whole up to",
+        "Every stream is complete up to",
     ] {
         assert!(report.contains(line), "{report}");
     }
@@ -90,7 +90,7 @@ fn a_restore_reaches_the_end_or_a_chosen_time() {
         true
     );
 
-    Archive::at(mock.address, "key: other").expect("archive list", 2, "another key");
+    Archive::at(mock.address, "key: other").expect("archive list", 2, "a different key");
     Archive::at(mock.address, "").expect("archive list", 2, "no key is configured");
 }
 
@@ -231,7 +231,7 @@ fn a_deletion_and_its_last_erasure_outlast_an_outage_and_a_restart() {
     mock.state().refusal = None;
     server.start_again();
     await_end(&archive);
-    archive.expect("archive export S out", 2, "no point");
+    archive.expect("archive export S out", 2, "no restore point");
     archive.expect(
         &format!("archive export --at {time} S out"),
         0,
@@ -277,5 +277,5 @@ fn the_list_of_a_stream_marks_the_point_before_a_purge() {
         0,
         "messages: 6",
     );
-    archive.expect("archive list NONE", 2, "no point of a stream");
+    archive.expect("archive list NONE", 2, "no restore point for stream");
 }

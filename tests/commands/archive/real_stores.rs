@@ -158,9 +158,9 @@ fn a_stolen_server_destroys_nothing_with_real_s3_of_minio() {
     let archive = store.archive("restorer", PASSWORD, "");
     archive.expect("archive verify", 2, "no archived stream");
     let (restored, report) = archive.restored("", 0);
-    assert!(report.contains("earlier versions"), "{report}");
+    assert!(report.contains("Earlier object versions"), "{report}");
     assert_eq!(restored.client().state("S")["messages"], 2);
-    archive.expect(&format!("archive verify {before}"), 0, "whole up to");
+    archive.expect(&format!("archive verify {before}"), 0, "complete up to");
     let (restored, _) = archive.restored(&before, 0);
     assert!(content(&mut restored.client(), "S") == whole);
 }

@@ -129,7 +129,7 @@ fn check(sample: &Path, has_checkpoints: bool) {
             code,
             "messages: 2",
         );
-        archive.await_answer("archive verify", 0, "Every stream is whole");
+        archive.await_answer("archive verify", 0, "Every stream is complete");
     }
 }
 

@@ -40,7 +40,7 @@ fn a_refused_object_is_skipped_and_named(refusal: (u16, &'static str)) {
     mock.refuse(&format!("GET /backups/{segment}"), refusal, usize::MAX);
     let (_, report) = archive.restored("", 1);
     let named = format!(
-        "{} cannot be read: the bucket answers {}",
+        "{} cannot be read: the bucket responded with {}",
         &segment[5..],
         refusal.0
     );
@@ -87,7 +87,7 @@ fn a_restore_goes_on_with_its_downloads_after_a_break() {
     // The verdict comes last, and needs the claims.
     mock.refuse("claims%2F", (403, "AccessDenied"), 1);
     let words = format!("archive restore {}", to.path().display());
-    archive.expect(&words, 2, "goes on with the downloads");
+    archive.expect(&words, 2, "resume with the downloads");
     assert!(std::mem::take(&mut mock.state().downloaded) > 2_400_000);
     archive.restore("", to.path(), 0);
     assert!(mock.state().downloaded < 1000);
@@ -157,7 +157,11 @@ fn an_export_and_a_list_fetch_nothing_of_other_streams() {
 fn each_upload_asks_for_server_side_encryption() {
     let mock = Mock::start();
     let lines = r#"server_side_encryption: "aws:kms", kms_key_id: "alias/nats""#;
-    Archive::at(mock.address, lines).expect("doctor", 0, "written, read, listed and deleted");
+    Archive::at(mock.address, lines).expect(
+        "doctor",
+        0,
+        "passed a write, read, list and delete test",
+    );
     for request in &mock.state().requests {
         let asks = request.contains("x-amz-server-side-encryption: aws:kms\r")
             && request.contains("x-amz-server-side-encryption-aws-kms-key-id: alias/nats\r");
