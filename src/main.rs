@@ -128,7 +128,7 @@ fn run(
         Ok(inbox) => ExitCode::from(supervisor::run(options, request, identity, inbox)),
         Err(error) => {
             show_error(format_args!(
-                "{}: could not listen to signals: {error}",
+                "{}: could not install signal handlers: {error}",
                 identity.program
             ));
             ExitCode::FAILURE

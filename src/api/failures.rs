@@ -37,7 +37,7 @@ pub fn duplicate() -> Failure {
     let reason = Reason::new(Outcome::Dropped, "duplicate_id").expected_if(true);
     Failure::new(
         reason,
-        "the stream has stored a message with the same Nats-Msg-Id",
+        "the stream already has a message with the same Nats-Msg-Id",
     )
 }
 
@@ -47,7 +47,7 @@ pub fn unwanted() -> Failure {
     let reason = Reason::new(Outcome::Dropped, "no_interest").expected_if(true);
     Failure::new(
         reason,
-        "the stream has interest retention, and no consumer wants the subject",
+        "the stream has interest retention, and no consumer matches the subject",
     )
 }
 
@@ -161,15 +161,15 @@ fn of_status(headers: &[u8]) -> Option<Failure> {
 
 /// The failure for a request, or a publish that expects an ack, that reached no subscriber.
 pub fn no_responders() -> Failure {
-    let text = "no responders (no stream or subscriber within reach takes the subject)";
+    let text = "no responders (no reachable stream or subscriber matches the subject)";
     Failure::new(NO_RESPONDERS, text)
 }
 
 /// Attributes a failure to the stream and consumer named in an API request.
 pub fn of_call(mut failure: Failure, call: &Call<'_>) -> Failure {
     if failure.reason == NO_RESPONDERS && !call.consumer.is_empty() {
-        let text = "no responders (the consumer is deleted, perhaps for its inactive_threshold, or \
-                    its stream has no leader)";
+        let text = "no responders (the consumer was deleted, possibly by its inactive_threshold, \
+                    or its stream has no leader)";
         failure.text = text.into();
     }
     failure.of_stream(call.stream, call.consumer)

@@ -72,7 +72,9 @@ impl Description {
             [] => words.iter().find_map(|word| topic.unknown_flag(word)),
             _ => Some(topic.missing_command(words)),
         };
-        let mistake = mistake.as_deref().unwrap_or("needs other arguments");
+        let mistake = mistake
+            .as_deref()
+            .unwrap_or("has missing or invalid arguments");
         let path = format!("{program} {name}");
         let usage = topic.usage(&path);
         format!("{name} {mistake}\nUsage: {usage}\n`{path} --help` says more.")

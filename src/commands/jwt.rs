@@ -65,5 +65,5 @@ pub(super) fn text(word: &str) -> Result<String, String> {
     }
     let bytes = ProcessSurroundings.read(word)?;
     let bytes = as_utf8(bytes).map_err(|why| format!("{word}: {why}"))?;
-    String::from_utf8(bytes).map_err(|_| format!("{word} is no text"))
+    String::from_utf8(bytes).map_err(|_| format!("{word} is not valid text"))
 }

@@ -109,7 +109,8 @@ fn migrate(
     let options = configure(identity, &words)
         .map_err(|why| misspelt_flag(&identity.program, &words).unwrap_or(why))?;
     let jetstream = options.jetstream.as_ref();
-    let jetstream = jetstream.ok_or("This server has no JetStream, and so no store to convert")?;
+    let jetstream =
+        jetstream.ok_or("This server has no JetStream, so there is no store to convert")?;
     transfer.adopt(&options);
     if transfer.domain.is_empty() {
         transfer.domain.clone_from(&jetstream.domain);
@@ -127,7 +128,8 @@ fn migrate(
     let is_in_use = |error: std::io::Error| error.kind() == ErrorKind::AddrInUse;
     if !transfer.is_dry_run && listener::open(host, port).is_err_and(is_in_use) {
         return Err(format!(
-            "The port {port} is in use: stop the server first. Only --dry-run works beside it"
+            "The port {port} is in use: stop the server first. Only --dry-run works while it is \
+             running"
         ));
     }
     let is_done = match old_channels::unconverted(&options).filter(|_| !transfer.is_export) {

@@ -181,8 +181,10 @@ impl Group {
         self.integrity
             .rejected
             .push(Rejected { leader, since: now });
-        self.debug_log
-            .add(leader.0, "rejects a leader with another history".to_owned());
+        self.debug_log.add(
+            leader.0,
+            "rejected a leader with a divergent history".to_owned(),
+        );
         self.node
             .raft
             .become_follower(leader.1.max(self.term()), raft::INVALID_ID);

@@ -535,8 +535,10 @@ impl Group {
     /// not respond in time.
     pub fn transfer(&mut self, to: u64, why: &str, now: Now) {
         if self.node.raft.lead_transferee != Some(to) {
-            self.debug_log
-                .add(to, format!("{why}, so it hands over to another member"));
+            self.debug_log.add(
+                to,
+                format!("{why}, so it is transferring leadership to another member"),
+            );
         }
         self.wake(now);
         self.node.transfer_leader(to);

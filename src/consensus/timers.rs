@@ -128,8 +128,10 @@ impl Group {
         let raft = &mut self.node.raft;
         if raft.leader_id == leader && leader != raft.id {
             if leader != raft::INVALID_ID {
-                self.debug_log
-                    .add(leader, format!("gives up its leader, because {why}"));
+                self.debug_log.add(
+                    leader,
+                    format!("no longer follows its leader, because {why}"),
+                );
             }
             raft.become_follower(raft.term, raft::INVALID_ID);
         }
@@ -139,7 +141,10 @@ impl Group {
         self.note_replica(peer, id);
         // The leader's server has lost its replica, or the leader has lost leadership.
         if self.leader() == Some(peer) {
-            self.forget_leader(self.node.raft.leader_id, "its server asks to join");
+            self.forget_leader(
+                self.node.raft.leader_id,
+                "the leader's server is asking to join",
+            );
             self.wake(now);
         }
         if !self.is_leader() {
@@ -169,7 +174,7 @@ impl Group {
             .leader()
             .is_some_and(|leader| !known_peers.is_up(leader))
         {
-            self.forget_leader(self.node.raft.leader_id, "it has lost contact with it");
+            self.forget_leader(self.node.raft.leader_id, "contact with the leader was lost");
         }
         if is_busy {
             self.wake(now);
@@ -192,7 +197,10 @@ impl Group {
         if !self.is_leader() {
             self.patience.forget_disk_lag();
             if self.tick_follower(known_peers, now) {
-                self.forget_leader(self.node.raft.leader_id, "it has been silent for too long");
+                self.forget_leader(
+                    self.node.raft.leader_id,
+                    "the leader has been silent for too long",
+                );
                 self.seek_leader(known_peers, others, is_fit, now);
             }
         } else if self.timers.quiet_ticks >= QUIET_TICKS && self.can_quiesce(known_peers) {

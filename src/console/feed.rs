@@ -22,8 +22,9 @@ const EVERY: Duration = Duration::from_secs(1);
 /// stops.
 pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Refusal> {
     let Some(watcher) = context.watcher() else {
-        let text =
-            format!("{WATCHERS_MAX} browsers already show this dashboard, and this is the limit");
+        let text = format!(
+            "{WATCHERS_MAX} browsers are already showing this dashboard, which is the limit"
+        );
         return Err(Refusal::Unavailable(text));
     };
     // The channel holds one event, so a slow browser gets fewer events.

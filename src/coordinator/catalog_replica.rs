@@ -164,7 +164,7 @@ impl CatalogReplica {
                 .successor(known_peers, now, |peer| wanted.contains(&peer))
         {
             let why = if must_go {
-                "this server leaves the group"
+                "this server is leaving the group"
             } else {
                 "this server is stopping, or its disk is full, slow or failing"
             };

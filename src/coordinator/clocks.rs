@@ -106,7 +106,7 @@ impl Clocks {
                 Some(skew) => outbox.log(Level::Warn, format!("This server {skew}")),
                 None => outbox.log(
                     Level::Info,
-                    "The clock of this server agrees with those of its cluster again".to_owned(),
+                    "The clock of this server is in sync with its cluster again".to_owned(),
                 ),
             }
         }
@@ -122,7 +122,8 @@ impl Clocks {
             "behind"
         };
         Some(format!(
-            "has a clock that is {:.0}s {side} those of its cluster. Its streams go by their time",
+            "has a clock that is {:.0}s {side} those of its cluster. Its streams use the cluster's \
+             time",
             self.own.distance(median).as_secs_f64()
         ))
     }

@@ -88,7 +88,7 @@ impl FailureDetector {
         let Some(beat) = messages::read::<Heartbeat>(bytes) else {
             context
                 .outbox
-                .log_once("A beat of another server cannot be read, and is ignored");
+                .log_once("Ignoring an unreadable heartbeat from another server");
             return None;
         };
         if beat.boot == context.boot {
@@ -96,7 +96,7 @@ impl FailureDetector {
         } else if has_spread_sessions && !beat.spreads_sessions {
             // That server would treat an account's first session stream as the only one.
             context.outbox.log_once(&format!(
-                "Server {:?} runs an earlier release, and takes no part in JetStream: this cluster \
+                "Server {:?} runs an earlier release, and is excluded from JetStream: this cluster \
                  has an account with several MQTT session stores",
                 beat.name
             ));
@@ -112,7 +112,7 @@ impl FailureDetector {
             if known.is_none_or(|known| now.since(known.at) < 2 * BEAT_EVERY) {
                 let name = &beat.name;
                 context.outbox.log_once(&format!(
-                    "Two servers have the name {name:?}: the later one takes no part in JetStream \
+                    "Two servers have the name {name:?}: the later one is excluded from JetStream \
                      until it has a server_name of its own"
                 ));
             }

@@ -39,7 +39,7 @@ impl DiskWatch {
             self.progress = progress.map(|progress| (progress, now));
             let seconds = std::mem::take(&mut self.still_for).as_secs();
             return std::mem::take(&mut self.is_stuck).then(|| {
-                let text = format!("JetStream's disk writes again after {seconds}s");
+                let text = format!("JetStream's disk is completing writes again after {seconds}s");
                 (Level::Info, text)
             });
         }
@@ -49,8 +49,8 @@ impl DiskWatch {
         }
         self.is_stuck = true;
         let text = format!(
-            "JetStream's disk has finished no write for {}s: this server stores nothing, and does \
-             not count for the majority of any stream",
+            "JetStream's disk has not completed a write for {}s: this server cannot store \
+             messages, and does not count towards the quorum of any stream",
             self.still_for.as_secs()
         );
         Some((Level::Error, text))

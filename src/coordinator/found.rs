@@ -94,8 +94,8 @@ impl FoundStreams {
                     account, stream, ..
                 } = &*found.directory;
                 let text = format!(
-                    "Stream {stream:?} of account {account:?} is left out, and its files stay: its \
-                     number is that of another stream"
+                    "Stream {stream:?} of account {account:?} is not loaded, and its files are \
+                     kept: another stream has the same number"
                 );
                 outbox.log(Level::Warn, text);
             }
@@ -261,7 +261,8 @@ impl FoundStreams {
                 ..
             } = left.explain(number, Some(catalog));
             let text = format!(
-                "Stream {stream:?} of account {account:?} is left out, and its files stay: {why}"
+                "Stream {stream:?} of account {account:?} is not loaded, and its files are kept: \
+                 {why}"
             );
             outbox.log(Level::Warn, text);
         }

@@ -61,13 +61,13 @@ impl LeftOut {
                          back, make sure that no stream has its subjects, and {adopt}"
                     ),
                     (Some(_), None) => format!(
-                        "the cluster has a stream of its name. To bring this one back, delete that \
-                         stream, and {adopt}"
+                        "the cluster has a stream with the same name. To bring this one back, \
+                         delete that stream, and {adopt}"
                     ),
                     (Some(_), Some(adopted)) => format!(
-                        "the cluster has a stream of its name. This copy ends at sequence {last}, \
-                         and the adopted one ended at {adopted}. To use this copy instead, delete \
-                         that stream, and {adopt}"
+                        "the cluster has a stream with the same name. This copy ends at sequence \
+                         {last}, and the adopted one ended at {adopted}. To use this copy instead, \
+                         delete that stream, and {adopt}"
                     ),
                 };
                 let is_same = rival.is_some_and(|it| it.created == created);
@@ -75,11 +75,11 @@ impl LeftOut {
                 (why, is_replica || is_same && adopted_at >= Some(last))
             }
             Reason::Unplaced if catalog.is_some_and(|it| it.streams.contains_key(&number)) => (
-                "the catalog of the cluster does not place it here any more".to_owned(),
+                "the cluster metadata no longer assigns it to this server".to_owned(),
                 true,
             ),
             Reason::Unplaced => (
-                format!("the catalog of the cluster does not place it here. {DETACH}"),
+                format!("the cluster metadata does not assign it to this server. {DETACH}"),
                 false,
             ),
             Reason::ShutOut => (

@@ -263,7 +263,7 @@ impl Coordinator {
                 None => self
                     .context
                     .outbox
-                    .log_once("A message of another server cannot be read, and is ignored"),
+                    .log_once("Ignoring an unreadable message from another server"),
             },
             _ => match (Frame::read(bytes), self.membership.running_replica()) {
                 (Some(frame), Some(CatalogReplica { catalog, replica })) => {
@@ -271,7 +271,7 @@ impl Coordinator {
                 }
                 (None, _) if bytes.first() > Some(&VERSION) => {
                     self.context.outbox.log_once(
-                        "Another server sends frames of a later version: upgrade this one",
+                        "Another server is sending frames of a newer version: upgrade this server",
                     );
                 }
                 _ => {}

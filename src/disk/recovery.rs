@@ -200,7 +200,7 @@ fn log_foreign_path(path: &Path, logger: &Logger) {
         name if name.contains(SET_ASIDE) => "was set aside by an earlier start",
         _ => "is not part of the store",
     };
-    let text = format!("Store: {} {what}, and stays as it is", path.display());
+    let text = format!("Store: {} {what}, and is left unchanged", path.display());
     logger.log(Record::new(Level::Warn, text));
 }
 
@@ -253,7 +253,7 @@ fn without_superseded(
             Err(error) => format!("is not used. It could not be set aside: {error}"),
         };
         let text = format!(
-            "Store: {} is a second directory of its stream, and {fate}",
+            "Store: {} is a duplicate directory for its stream, and {fate}",
             path.display()
         );
         logger.log(Record::new(Level::Error, text));

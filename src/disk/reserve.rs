@@ -296,7 +296,7 @@ impl Reserve {
         self.logger.log(if is_full {
             Record::new(
                 Level::Error,
-                format!("Store: the disk of {store} is full: file streams take no messages"),
+                format!("Store: the disk of {store} is full: file streams are rejecting messages"),
             )
         } else {
             Record::new(

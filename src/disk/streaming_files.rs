@@ -31,7 +31,7 @@ pub fn refusal(old: &Path, parent: &Path) -> String {
         ),
     };
     format!(
-        "The directory {} was written by nats-streaming-server. To take its channels along, {way}. \
+        "The directory {} was written by nats-streaming-server. To migrate its channels, {way}. \
          Otherwise use another directory",
         old.display()
     )

@@ -91,7 +91,7 @@ impl Unsynced {
             file.sync_data()?;
         }
         if has_failed {
-            Err(io::Error::other("earlier writes could not be flushed"))
+            Err(io::Error::other("earlier writes could not be synced"))
         } else {
             Ok(())
         }
@@ -211,7 +211,7 @@ impl Unsynced {
         for path in files {
             if let Err(error) = self.sync(&path) {
                 let path = path.display();
-                let text = format!("Store: {path} may lose data in a power cut: {error}");
+                let text = format!("Store: {path} may lose data in a power failure: {error}");
                 logger.log(Record::new(Level::Error, text));
                 is_synced = false;
             }

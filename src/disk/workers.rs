@@ -160,8 +160,9 @@ impl Drop for StopOnDrop {
             let _ = left.remove();
         } else if !disk.store.is_replicated() {
             let path = left.path.display();
-            let text =
-                format!("Store: the write-ahead log {path} stays, and the next start needs it");
+            let text = format!(
+                "Store: the write-ahead log {path} is kept, because the next start needs it"
+            );
             disk.logger.log(Record::new(Level::Error, text));
         }
     }

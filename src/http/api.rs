@@ -108,7 +108,7 @@ async fn perform(
     {
         return Err(Failure::new(
             StatusCode::FORBIDDEN,
-            "a request of another site needs its origin",
+            "a cross-site request needs an Origin header",
         ));
     }
     match route(head)? {

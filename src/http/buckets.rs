@@ -188,7 +188,8 @@ pub(super) fn check_names(bucket: &str, key: &str) -> Result<(), Failure> {
         Ok(())
     } else {
         Err(Failure::bad(
-            "a bucket has letters, digits, - and _; a key also /, = and dots",
+            "a bucket name may contain letters, digits, - and _; a key may also contain /, = and \
+             dots",
         ))
     }
 }
@@ -211,7 +212,10 @@ pub(super) fn answer(reply: Option<ReceivedMessage>, what: &str) -> Result<Value
 }
 
 pub(super) fn invalid_jetstream_reply() -> Failure {
-    Failure::new(StatusCode::BAD_GATEWAY, "the reply is not one of JetStream")
+    Failure::new(
+        StatusCode::BAD_GATEWAY,
+        "the reply is not a JetStream response",
+    )
 }
 
 fn tagged(mut response: Response, revision: u64) -> Response {

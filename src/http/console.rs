@@ -36,13 +36,13 @@ pub(super) async fn answer(
     };
     let is_login = websocket::is_upgrade_request(&request);
     let mut response = if let Err(why) = check(&request, is_login, console) {
-        client.log_error(&format!("console request refused: {why}"));
+        client.log_error(&format!("console request rejected: {why}"));
         refuse(StatusCode::FORBIDDEN, why)
     } else if is_login {
         let response = websocket::answer(request, client, login, asking).await;
         return response.map(|body| body.map_guard(|()| None));
     } else if ![Method::GET, Method::HEAD].contains(request.method()) {
-        let text = "the console's pages can only be read".to_owned();
+        let text = "the console's pages are read-only".to_owned();
         let mut response = refuse(StatusCode::METHOD_NOT_ALLOWED, text);
         let allowed = HeaderValue::from_static("GET, HEAD");
         response.headers_mut().insert(ALLOW, allowed);

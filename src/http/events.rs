@@ -98,7 +98,7 @@ pub(super) async fn send(batch: &mut String, sender: &Sender<Bytes>, session: &S
         .send_timeout(std::mem::take(batch).into(), STUCK_MAX)
         .await;
     if sent.is_err() && !sender.is_closed() {
-        let text = "a client does not read its server-sent events";
+        let text = "a client is not reading its server-sent events";
         session
             .failures
             .count_close("http_slow_reader", text, false);

@@ -173,7 +173,7 @@ async fn accept(
         spawn_local(async move {
             let dismissed = async {
                 permit.dismissed().await;
-                let text = "an idle HTTP connection has made room for a new one";
+                let text = "an idle HTTP connection was closed to admit a new one";
                 failures.count_close("http_idle", text, true);
             };
             or(connection::serve(stream, client, &permit), dismissed).await;

@@ -148,7 +148,7 @@ impl Challenges {
         if own.count() >= CHALLENGES_MAX {
             return Failure::new(
                 StatusCode::TOO_MANY_REQUESTS,
-                "too many nonces wait for a signature",
+                "too many nonces are waiting for a signature",
             );
         }
         let challenge = format!("Nkey nonce=\"{nonce}\"");

@@ -72,7 +72,7 @@ impl Content {
             loop {
                 let len = (content.headers.len() + content.payload.len()) as u64;
                 if len.saturating_add(body.size_hint().lower()) > bytes_max as u64 {
-                    let text = format!("a message may have {bytes_max} bytes");
+                    let text = format!("a message may have at most {bytes_max} bytes");
                     return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, text));
                 }
                 match poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await {
@@ -84,7 +84,12 @@ impl Content {
                 }
             }
         };
-        let late = |_| Failure::new(StatusCode::REQUEST_TIMEOUT, "the body has not come in time");
+        let late = |_| {
+            Failure::new(
+                StatusCode::REQUEST_TIMEOUT,
+                "timed out waiting for the request body",
+            )
+        };
         tokio::time::timeout(BODY_TIMEOUT, read)
             .await
             .map_err(late)?

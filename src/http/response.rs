@@ -118,8 +118,8 @@ impl Failure {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         let text = match error.kind() {
-            io::ErrorKind::UnexpectedEof => "the server has ended the session".to_owned(),
-            _ => format!("the server has ended the session: {error}"),
+            io::ErrorKind::UnexpectedEof => "the server closed the session".to_owned(),
+            _ => format!("the server closed the session: {error}"),
         };
         Failure::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }

@@ -177,7 +177,7 @@ impl Session {
                 }
             }
         };
-        let late = |_| Failure::new(StatusCode::GATEWAY_TIMEOUT, "no reply has come in time");
+        let late = |_| Failure::new(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for a reply");
         tokio::time::timeout(options.timeout, answer)
             .await
             .map_err(late)?

@@ -170,14 +170,14 @@ fn without_config(
     if is_unfinished && files.is_empty() {
         stream.log(
             Level::Info,
-            "its creation was not finished, and it is removed",
+            "its creation was not completed, so it is removed",
         );
         return Some(Restored::Read(opened));
     }
     // Corruption can leave empty files, and in earlier releases so could a crash during creation.
     if is_unfinished && let Some(path) = stream.set_aside() {
         let text = format!(
-            "its files are empty: its creation was not finished, or they are damaged. It is set \
+            "its files are empty: its creation was not completed, or they are damaged. It is set \
              aside as {path}"
         );
         stream.log(Level::Error, &text);
@@ -221,13 +221,12 @@ fn log_damage(opened: &Opened, log: impl Fn(Level, &str)) {
     }
     for file in &report.unexpected {
         let name = file.name();
-        let text =
-            format!("the stream has gone on without {name}, which is set aside as *.damaged");
+        let text = format!("the stream continued without {name}, which is set aside as *.damaged");
         log(Level::Warn, &text);
     }
     for file in &report.quarantined {
         let text = format!(
-            "{} is no part of the stream, and was renamed to *.damaged",
+            "{} is not part of the stream, and was renamed to *.damaged",
             file.name()
         );
         log(Level::Warn, &text);

@@ -57,7 +57,7 @@ impl Outage {
         match self {
             Outage::Unreadable => "its files cannot be opened",
             Outage::LostConfig => "its configuration is damaged or missing",
-            Outage::NameTaken => "its files have the name of another stream",
+            Outage::NameTaken => "its files contain the name of another stream",
         }
     }
 }

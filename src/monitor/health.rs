@@ -90,7 +90,7 @@ pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Op
     // Check for a stalled disk first, because it would be the cause of any other failure.
     if let Some(time) = report.disk_stuck_for.filter(|_| !scope.is_meta_only) {
         let text = format!(
-            "JetStream's disk has finished no write for {}s",
+            "JetStream's disk has not completed a write for {}s",
             time.as_secs()
         );
         return ControlFlow::Break(Some(Failure::of_jetstream(code, "JETSTREAM", text, &[])));
@@ -124,7 +124,7 @@ pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Op
 pub fn check_streams(accounts: &[AccountHealth<'_>], scope: Scope<'_>) -> Option<Failure> {
     if let Some(account) = accounts.iter().find(|it| it.is_restoring) {
         let text = format!(
-            "JetStream still reads the streams of account {}",
+            "JetStream is still loading the streams of account {}",
             go_quote(account.name)
         );
         let code = StatusCode::SERVICE_UNAVAILABLE;
@@ -165,7 +165,7 @@ fn catalog(report: &CatalogReport) -> Option<Failure> {
     };
     let text = match (&report.trouble, &report.awaited) {
         (Some(why), _) => format!("{text}: {why}"),
-        (None, Some(absent)) => format!("{text}: the cluster waits for {absent}"),
+        (None, Some(absent)) => format!("{text}: the cluster is waiting for {absent}"),
         (None, None) => text.to_owned(),
     };
     let code = StatusCode::SERVICE_UNAVAILABLE;

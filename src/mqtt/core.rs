@@ -137,7 +137,7 @@ impl Core {
             failure.whom.client = kept(id);
             self.output.failures.add(failure);
             self.output.warn(format!(
-                "drops the oldest messages of {id:.200?}: they exceed max_session_bytes"
+                "is dropping the oldest messages of {id:.200?}: they exceed max_session_bytes"
             ));
         }
     }

@@ -48,12 +48,12 @@ impl StoreFailure {
             Self::NoRoomForFilter => (
                 RefusedSubscription,
                 "mqtt_no_room",
-                "the MQTT session has no room",
+                "the MQTT session is out of space",
             ),
             Self::NoRoomForCopy => (
                 Dropped,
                 "mqtt_no_room",
-                "there is no room for the MQTT messages of another server",
+                "there is no space for MQTT messages from another server",
             ),
             Self::QueueFull => (
                 Dropped,
@@ -68,12 +68,12 @@ impl StoreFailure {
             Self::Unacknowledged => (
                 Repeated,
                 "mqtt_ack_wait",
-                "an MQTT device has not acknowledged them within ack_wait",
+                "an MQTT device did not acknowledge them within ack_wait",
             ),
             Self::Expired => (
                 Dropped,
                 "mqtt_message_expired",
-                "they have expired in the queue of an MQTT session",
+                "they expired in the queue of an MQTT session",
             ),
         };
         // These are expected, because clients choose when their sessions and messages expire.

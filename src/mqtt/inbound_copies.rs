@@ -46,7 +46,7 @@ impl WaitingCopies {
             core.output.count(StoreFailure::NoRoomForCopy, copy.subject);
             return core
                 .output
-                .warn("has no room for a message of another server, and drops it".to_owned());
+                .warn("has no space for a message from another server, and dropped it".to_owned());
         }
         let bytes = packed(&copy);
         self.bytes += bytes.len();
@@ -84,7 +84,7 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
     } else if let Some(subject) = copy.subject.strip_prefix(QUEUED) {
         if store(core, Content { subject, ..copy }, io) == Reason::QUOTA_EXCEEDED {
             core.output
-                .warn("has no room for a message of another server, and drops it".to_owned());
+                .warn("has no space for a message from another server, and dropped it".to_owned());
         }
         return remind_peers(core, io);
     }
@@ -121,6 +121,6 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
     } else {
         core.output.count(StoreFailure::NoRoomForCopy, subject);
         core.output
-            .warn("has no room for a retained message of another server".to_owned());
+            .warn("has no space for a retained message from another server".to_owned());
     }
 }

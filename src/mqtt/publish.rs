@@ -78,7 +78,7 @@ pub(crate) fn inject(
     let next = io.log.next_sequence();
     let refusal = if marked.is_some() && !fits(headers, content.payload, io) {
         core.output
-            .warn("cannot store a message that its headers take beyond max_payload".to_owned());
+            .warn("cannot store a message that exceeds max_payload with its headers".to_owned());
         core.output.count(StoreFailure::TooLarge, content.subject);
         TOO_LARGE
     } else {
@@ -152,8 +152,9 @@ pub(crate) fn store(core: &mut Core, content: Content<'_>, io: &mut Io<'_>) -> R
     let bytes = RETAINED.len() + 2 * subject.len() + content.headers.len() + content.payload.len();
     let growth = (bytes * copies.into_iter().filter(|it| *it).count()) as u64;
     if growth > io.room || bytes > MESSAGE_BYTES_MAX / 2 {
-        core.output
-            .warn("refuses MQTT messages: the disk, the account or the index is full".to_owned());
+        core.output.warn(
+            "is rejecting MQTT messages: the disk, the account or the index is full".to_owned(),
+        );
         core.output.count(StoreFailure::NoRoom, subject);
         return Reason::QUOTA_EXCEEDED;
     }

@@ -98,7 +98,7 @@ impl<Socket: Transport> Connector<Socket> for TlsConnector {
         let socket: Box<dyn Transport> = Box::new(socket.ok_or(Error::ConnectionFailed)?);
         let host = details.uri.host().unwrap_or_default();
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-        let name = name.map_err(|_| Error::Tls("the host is no valid name"))?;
+        let name = name.map_err(|_| Error::Tls("the host name is invalid"))?;
         let connection = ClientConnection::new(Arc::clone(&self.0), name)?;
         let socket = TransportAdapter::new(socket, Arc::clone(&details.current_time));
         let config = details.config;

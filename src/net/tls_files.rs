@@ -87,7 +87,7 @@ impl World for ThisMachine {
     fn system_authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let found = rustls_native_certs::load_native_certs();
         if found.certs.is_empty() {
-            return Err("no ca_file is given, and the system has no authorities".to_owned());
+            return Err("no ca_file is given, and the system has no CA certificates".to_owned());
         }
         Ok(found.certs)
     }

@@ -339,10 +339,10 @@ impl Acceptor {
         }
         if self.bells.tell(shard, Directive::Adopt(arrival)).is_some() {
             self.handed[shard.index()] -= 1;
-            let text = format!("Shard {shard} takes no connections; {origin} was closed");
+            let text = format!("Shard {shard} is not accepting connections; {origin} was closed");
             log.push(Record::new(Level::Error, text));
             let reason = Reason::new(Outcome::RefusedConnection, "shard_busy");
-            let failure = Failure::new(reason, "too many new connections wait for a shard");
+            let failure = Failure::new(reason, "too many new connections are waiting for a shard");
             self.bells.count_failure(failure);
         }
         None

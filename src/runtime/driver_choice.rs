@@ -109,8 +109,8 @@ impl DriverChoice {
             && self.0.lacks_rings.set(()).is_ok()
         {
             let text = format!(
-                "Using epoll on shard {shard}, and perhaps on further ones, because it gets no \
-                 io_uring ({error}): {}",
+                "Using epoll on shard {shard}, and possibly on others, because io_uring setup \
+                 failed ({error}): {}",
                 remedy(error)
             );
             self.0.logger.log(Record::new(Level::Warn, text));
@@ -122,8 +122,8 @@ impl DriverChoice {
     fn fall_back(&self, cause: &str, remedy: &str) {
         if self.0.fallen_back.set(()).is_ok() {
             let text = format!(
-                "Using epoll, which takes more processor time, because io_uring cannot be used \
-                 ({cause}): {remedy}. `io: epoll` ends this warning"
+                "Using epoll, which uses more CPU time, because io_uring cannot be used ({cause}): \
+                 {remedy}. Set `io: epoll` to silence this warning"
             );
             self.0.logger.log(Record::new(Level::Warn, text));
         }

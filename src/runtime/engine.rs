@@ -184,12 +184,12 @@ pub(super) fn remedy(error: &io::Error) -> String {
         Some(libc::EINVAL) => "this kernel's io_uring lacks SINGLE_ISSUER, DEFER_TASKRUN or provided \
             buffer rings: use Linux 6.1 or newer"
             .to_owned(),
-        Some(libc::ENOMEM) => "no more memory may be locked: run fewer shards, or raise what this \
-            user may lock, in all that it runs, with `ulimit -l`, in limits.conf, with systemd's \
-            LimitMEMLOCK=, or with docker run --ulimit memlock=-1"
+        Some(libc::ENOMEM) => "no more memory may be locked: run fewer shards, or raise this \
+            user's locked memory limit, which all of its processes share, with `ulimit -l`, in \
+            limits.conf, with systemd's LimitMEMLOCK=, or with docker run --ulimit memlock=-1"
             .to_owned(),
         Some(libc::EMFILE | libc::ENFILE) => "out of file descriptors: raise `ulimit -n`".to_owned(),
-        _ => "this error is not known here; please report it".to_owned(),
+        _ => "unexpected error; please report it".to_owned(),
     }
 }
 

@@ -178,7 +178,7 @@ fn try_ring() -> Result<(), (&'static str, io::Error)> {
         .setup_cqsize(16)
         .build(8)
         .map_err(|error| ("setting up a ring", error))?;
-    Doorbells::new(1).map_err(|error| ("making an eventfd", error))?;
+    Doorbells::new(1).map_err(|error| ("creating an eventfd", error))?;
     Ok(())
 }
 

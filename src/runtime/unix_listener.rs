@@ -107,7 +107,7 @@ fn set_group(path: &Path, group: u32) -> io::Result<()> {
         } else {
             "the server's user must be in it; under systemd, add SupplementaryGroups="
         };
-        let text = format!("cannot give the file to unix_socket_group {group}: {remedy}");
+        let text = format!("cannot change the file's group to unix_socket_group {group}: {remedy}");
         io::Error::new(error.kind(), text)
     })
 }
@@ -120,7 +120,7 @@ fn make_room(path: &Path, address: &SocketAddrUnix) -> io::Result<()> {
         Err(error) => return Err(error),
     };
     if !metadata.file_type().is_socket() {
-        let text = "there is a file that is no socket";
+        let text = "a file that is not a socket exists at this path";
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
     }
     match connect(&socket()?, address) {

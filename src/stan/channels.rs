@@ -502,7 +502,7 @@ impl Adapter {
             }
             Ok(_) => Failure {
                 code: NAME_IN_USE,
-                text: format!("stream {:?} exists, and is no channel", channel.stream),
+                text: format!("stream {:?} exists, and is not a channel", channel.stream),
             },
             Err(failure) if failure.is_transient() => {
                 channel.state = State::Unknown;

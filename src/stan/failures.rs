@@ -40,7 +40,7 @@ impl Adapter {
             Failed::Heartbeats => (
                 Disconnected,
                 "stan_heartbeats",
-                "the client answers no heartbeats",
+                "the client is not responding to heartbeats",
             ),
             Failed::Decoding => (
                 RefusedRequest,

@@ -429,7 +429,7 @@ impl Adapter {
         let mut info: ConsumerInfo = calls::read(outcome)?;
         if info.config.is_push() || info.config.ack_policy != AckPolicy::Explicit {
             return Err(Failure::new(format!(
-                "consumer {:?} exists, and is no pull consumer with explicit acks",
+                "consumer {:?} exists, and is not a pull consumer with explicit acks",
                 info.config.name
             )));
         }
@@ -506,7 +506,8 @@ impl Adapter {
             let channel = &self.channels.get(group.channel).name;
             self.effects
                 .push_back(trunkline_jetstream::stream::StreamEffect::Warn(format!(
-                    "closes the clients of consumer {name:?} of channel {channel:?}, as it is gone"
+                    "is closing the clients of consumer {name:?} of channel {channel:?}, which no \
+                     longer exists"
                 )));
         }
         for (member, client) in members {

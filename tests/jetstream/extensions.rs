@@ -131,7 +131,11 @@ fn an_order_that_matches_no_message_is_a_trouble() {
         let page = node
             .page("/jsz?streams=1&consumers=1&troubles=1")
             .to_string();
-        assert_eq!(page.contains("keeps no order"), lack.is_some(), "{page}");
+        assert_eq!(
+            page.contains("does not order messages"),
+            lack.is_some(),
+            "{page}"
+        );
         assert!(page.contains(lack.unwrap_or_default()), "{page}");
         client.must("CONSUMER.DELETE.S.C", "");
     }

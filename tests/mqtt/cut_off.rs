@@ -24,7 +24,7 @@ fn await_lease(publisher: &mut Device, link: &NarrowLink) {
 
 fn cut(leaf: &Node, link: &NarrowLink) {
     link.cut();
-    leaf.await_log("serves clean sessions alone");
+    leaf.await_log("is serving clean sessions on its own");
 }
 
 #[test]

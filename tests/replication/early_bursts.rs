@@ -263,7 +263,7 @@ fn a_flush_that_fails_during_a_kill_is_noticed_by_the_next_start() {
         assert!(
             cluster[0]
                 .log()
-                .contains("an earlier write to its file system has failed")
+                .contains("an earlier write to its file system failed")
         );
     });
 }

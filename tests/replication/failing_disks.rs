@@ -64,7 +64,7 @@ fn the_fault_of_the_write_ahead_log_is_shown_without_an_internal_name() {
 
 #[test]
 fn a_disk_that_stands_still_for_long_fails_the_full_health_check_only() {
-    const TEXT: &str = "JetStream's disk has finished no write for";
+    const TEXT: &str = "JetStream's disk has not completed a write for";
     let store = OnceLock::new();
     let is_frozen = AtomicBool::new(true);
     calls::stall(

@@ -69,7 +69,10 @@ fn leave_a_message_with_a_paused_leader(damage: fn(&mut [u8])) -> (Cluster, u64)
     (1..3).for_each(|place| cluster[place].start());
     await_log(
         &cluster,
-        &format!("waits for server {:?}, which may have", cluster[0].name),
+        &format!(
+            "is waiting for server {:?}, which may have",
+            cluster[0].name
+        ),
     );
     (cluster, sequence)
 }
@@ -212,7 +215,7 @@ fn two_empty_servers_wait_by_default_and_say_for_what() {
         .request("$JS.API.META.RESCUE", &[], rescue);
     await_log(
         &cluster,
-        "has lost data on a majority of its replicas, and waits",
+        "has lost data on a majority of its replicas, and is waiting",
     );
     let monitor = cluster[cluster.catalog_leader()].server().monitor();
     eventually("it is a trouble", || {

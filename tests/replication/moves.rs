@@ -95,6 +95,6 @@ fn expensive_light_streams_gather_with_their_leads_and_their_pulls() {
     }
     for index in 0..3 {
         let log = cluster[index].log();
-        assert!(!log.contains("gets a new copy"), "{log}");
+        assert!(!log.contains("is fetching a new copy"), "{log}");
     }
 }

@@ -174,8 +174,8 @@ fn the_debug_log_says_why_a_leader_has_changed() {
     cluster.settled("S", 3);
     cluster.fail_over("S");
     for line in [
-        "a step-down was requested, so it chooses a successor (server \"s1\")",
-        "gives up its leader, because it has lost contact with it (server \"s1\")",
+        "a step-down was requested, so it is choosing a new leader (server \"s1\")",
+        "no longer follows its leader, because contact with the leader was lost (server \"s1\")",
         "became leader at term",
     ] {
         eventually(line, || {

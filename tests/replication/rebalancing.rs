@@ -93,7 +93,7 @@ fn a_request_shows_the_plan_and_runs_it_once() {
     assert_even(&cluster);
     ledger.verify(&cluster, 3);
     let logs: String = cluster.members.iter().map(|it| it.log()).collect();
-    assert_eq!(logs.matches("Rebalancing begins").count(), 1);
+    assert_eq!(logs.matches("Rebalancing started").count(), 1);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn expensive_a_hanging_move_does_not_hold_up_the_other_servers() {
     };
     // A run waits for fifteen peer timeouts.
     thread::sleep(Duration::from_secs(30));
-    eventually("the run ends", || has_logged("Rebalancing ends while"));
+    eventually("the run ends", || has_logged("Rebalancing ended while"));
 
     let plan = admin.must(REBALANCE, EMPTY);
     assert!(
@@ -134,7 +134,10 @@ fn expensive_a_cluster_rebalances_by_itself_and_comes_to_rest() {
     let _repeats = Repeats::allow();
     eventually("a run ends", || {
         let logs: String = cluster.members.iter().map(|it| it.log()).collect();
-        require(logs.contains("Rebalancing has no further move"), "no end")
+        require(
+            logs.contains("Rebalancing found no further useful move"),
+            "no end",
+        )
     });
     assert_even(&cluster);
     assert!(is_over(&cluster.admin().must(REBALANCE, EMPTY)));

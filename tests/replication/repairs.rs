@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const COPY: &str = "gets a new copy";
+const COPY: &str = "is fetching a new copy";
 const REPAIRED: &str = "has repaired its damaged messages";
 
 fn body(number: u64, bytes: usize) -> String {
@@ -158,7 +158,7 @@ fn a_repair_waits_for_the_server_with_the_only_sound_copy() {
     (0..2).for_each(|place| flip(&cluster[place], 7));
     (0..2).for_each(|place| cluster[place].start());
     let waits = format!(
-        "waits for server {:?}, which may have the only sound copy",
+        "is waiting for server {:?}, which may have the only intact copy",
         cluster[2].name
     );
     eventually("the log and the health say so", || {

@@ -109,7 +109,7 @@ fn a_member_at_its_limit_stops_and_recovers_after_a_purge() {
     assert_eq!(publish(&mut client, "S.a", 24, 1), 24 * A_MEGABYTE);
     eventually("the member shows its trouble", || {
         let error = cluster[2].page("/healthz")["error"].to_string();
-        require(error.contains("no room"), error)
+        require(error.contains("no space"), error)
     });
     let bytes = cluster[2].replica("S")["state"]["bytes"].as_u64();
     assert!(bytes.expect("a number") <= 10 << 20, "{bytes:?}");
@@ -128,7 +128,7 @@ fn start_with_a_full_member() -> Cluster {
     cluster[1].await_replica("S", stored);
     eventually("the full server says so", || {
         let log = cluster[2].log();
-        require(log.contains("store no more messages"), log)
+        require(log.contains("cannot store more messages"), log)
     });
     cluster
 }

@@ -15,7 +15,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-const COPY: &str = "gets a new copy";
+const COPY: &str = "is fetching a new copy";
 
 fn wal(member: &Member) -> PathBuf {
     member.store().join("jetstream/%wal")
@@ -109,7 +109,7 @@ fn a_cluster_returns_when_all_wals_are_put_back() {
             cluster
                 .members
                 .iter()
-                .all(|it| it.log().contains("It waits for")),
+                .all(|it| it.log().contains("It is waiting for")),
             "",
         )
     });

@@ -64,7 +64,7 @@ def check_explanations(oracle: Oracle, moves: Moves) -> None:
         client.send(subject, b"" if "STREAM" in subject else moves.signature)
         client.flush()
         expected = b"denied" if len(client.errors) > before else b"allowed"
-        if not said.startswith(expected) and b"that holds if" not in said:
+        if not said.startswith(expected) and b"this applies if" not in said:
             oracle.faults.add(f"explain does not say {expected.decode()} of {subject}")
 
 

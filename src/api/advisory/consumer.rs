@@ -66,7 +66,7 @@ impl Event {
                 let is_kept = dead_letter_subject(consumer).is_some();
                 let reason = Reason::new(Outcome::GivenUp, "max_deliver").expected_if(is_kept);
                 let text = format!(
-                    "no ack came, and its max_deliver is {}",
+                    "no ack was received, and its max_deliver is {}",
                     consumer.max_deliver
                 );
                 (sequence, Failure::new(reason, text))
@@ -77,14 +77,14 @@ impl Event {
                 // In a key-value bucket, a newer value is expected to replace the previous one.
                 let reason = Reason::new(Outcome::Dropped, "removed_before_ack")
                     .expected_if(stream.max_msgs_per_subject > 0);
-                let text = "a limit of the stream, or a request, has removed them before their ack";
+                let text = "a stream limit or a request removed them before they were acknowledged";
                 (sequence, Failure::new(reason, text))
             }
             Event::Terminated {
                 sequence, reason, ..
             } => {
                 let terminated = Reason::new(Outcome::GivenUp, "terminated").expected_if(true);
-                let failure = Failure::new(terminated, "its client has terminated them");
+                let failure = Failure::new(terminated, "its client terminated them");
                 (sequence, failure.with_detail(reason))
             }
             Event::Created

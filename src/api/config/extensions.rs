@@ -138,14 +138,14 @@ impl Extensions {
     /// sentence without its subject, which is the stream or consumer.
     pub fn warning(self, metadata: &Metadata) -> Option<String> {
         let dropped = metadata.get(DROPPED_KEY);
-        let dropped = dropped.map(|keys| format!("has lost {keys}: an update has left it out"));
+        let dropped = dropped.map(|keys| format!("has lost {keys}: an update omitted it"));
         let unknown = metadata.keys().find(|key| self.is_misspelt(key));
         let unknown = unknown.map(|key| {
             let kind = self.kind;
             let key = format!("{key:.100}");
             let hint = self.nearest(&key).map(|it| format!("; did you mean {it}?"));
             let hint = hint.unwrap_or_default();
-            format!("has the metadata {key:?}, which is no setting of a {kind}{hint}")
+            format!("has the metadata {key:?}, which is not a setting of a {kind}{hint}")
         });
         let both = dropped.into_iter().chain(unknown);
         both.reduce(|one, other| format!("{one}. It also {other}"))
@@ -208,7 +208,10 @@ mod tests {
             );
         }
         let misplaced = OF_STREAMS.warning(&with(ORDER_KEY, "subject")).unwrap();
-        assert!(misplaced.ends_with("no setting of a stream"), "{misplaced}");
+        assert!(
+            misplaced.ends_with("not a setting of a stream"),
+            "{misplaced}"
+        );
         for key in [ORDER_KEY, OWNER_KEY, "trace", "team", "é"] {
             assert_eq!(OF_CONSUMERS.warning(&with(key, "x")), None);
         }

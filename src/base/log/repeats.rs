@@ -115,7 +115,7 @@ impl Repeats {
                 left_out,
             } = seen;
             if left_out > 0 {
-                let text = format!("{key} ({left_out} more within a second)");
+                let text = format!("{key} ({left_out} more within one second)");
                 into.push(Record { level, text, about });
             }
         }
@@ -124,12 +124,15 @@ impl Repeats {
             let others = talker.others;
             into.push(Record {
                 level: Level::Error,
-                text: format!("{label}{others} more lines of other kinds within a second"),
+                text: format!("{label}{others} more lines of other kinds within one second"),
                 about: Some(talker.about),
             });
         }
         if ended.others > 0 {
-            let text = format!("{} more lines of other kinds within a second", ended.others);
+            let text = format!(
+                "{} more lines of other kinds within one second",
+                ended.others
+            );
             into.push(Record::new(Level::Error, text));
         }
     }
@@ -187,7 +190,7 @@ mod tests {
         log.tell_repeats(at(999));
         assert!(log.is_empty(), "the second is not over");
         log.tell_repeats(at(1000));
-        assert_eq!(texts(&mut log), ["too many (3 more within a second)"]);
+        assert_eq!(texts(&mut log), ["too many (3 more within one second)"]);
         assert_eq!(log.deadline(), None);
         log.add_rate_limited(at(1001), Level::Error, "too many", "cid:5 - too many");
         assert_eq!(texts(&mut log), ["cid:5 - too many"], "a new second");
@@ -201,7 +204,7 @@ mod tests {
             log.add_rate_limited(at(0), Level::Warn, "key", "line");
         }
         log.add_rate_limited(at(5000), Level::Warn, "key", "line");
-        let wanted = ["line", "key (1 more within a second)", "line"];
+        let wanted = ["line", "key (1 more within one second)", "line"];
         assert_eq!(texts(&mut log), wanted);
     }
 
@@ -242,8 +245,8 @@ mod tests {
         assert_eq!(
             told,
             [
-                "cid:1 - subject 0 (1 more within a second)",
-                "cid:1 - 2 more lines of other kinds within a second",
+                "cid:1 - subject 0 (1 more within one second)",
+                "cid:1 - 2 more lines of other kinds within one second",
             ]
         );
     }
@@ -270,6 +273,6 @@ mod tests {
         );
         log.tell_repeats(at(1000));
         let told = texts(&mut log);
-        assert_eq!(told, ["2 more lines of other kinds within a second"]);
+        assert_eq!(told, ["2 more lines of other kinds within one second"]);
     }
 }

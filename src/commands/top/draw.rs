@@ -108,7 +108,7 @@ fn foot_line(state: &State, input: &Input) -> (String, Style) {
 }
 
 fn no_answer(state: &State, why: &str) -> String {
-    format!("No answer from {}: {why}; trying again", state.address)
+    format!("No response from {}: {why}; retrying", state.address)
 }
 
 fn help() -> String {
@@ -190,18 +190,18 @@ mod tests {
         assert_eq!(lines[6], "Connections: 2");
         assert_eq!(
             lines[11],
-            "No answer from http://127.0.0.1:8222: Connection refused (os error 111); trying again"
+            "No response from http://127.0.0.1:8222: Connection refused (os error 111); retrying"
         );
         let mut never_seen = State::new("http://127.0.0.1:1".to_owned(), options(), Duration::ZERO);
         let lines = drawn(&never_seen, &Input::default(), 60, 4);
         assert_eq!(lines[0], "Waiting for http://127.0.0.1:1 …");
-        never_seen.fail("the host is not known".to_owned());
+        never_seen.fail("the host is unknown".to_owned());
         let lines = drawn(&never_seen, &Input::default(), 60, 4);
         assert_eq!(
             lines[..2],
             [
-                "No answer from http://127.0.0.1:1: the host is not known;",
-                "trying again"
+                "No response from http://127.0.0.1:1: the host is unknown;",
+                "retrying"
             ]
         );
     }

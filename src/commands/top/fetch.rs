@@ -71,7 +71,7 @@ impl Fetcher {
     pub(super) fn wait(&self) -> Answer {
         self.answers
             .recv()
-            .unwrap_or_else(|_| Err("the thread that asks has ended".to_owned()))
+            .unwrap_or_else(|_| Err("the polling thread has exited".to_owned()))
     }
 }
 
@@ -182,14 +182,14 @@ impl Reader {
         match status {
             200 => serde_json::from_slice(&text).map_err(|error| {
                 let name = page.split_once('?').map_or(page, |(name, _)| name);
-                format!("{name} is not a page of a NATS server: {error}")
+                format!("{name} is not a NATS monitoring response: {error}")
             }),
             // nats-server, Trunkline and most proxies mention HTTPS in this error.
             400 if memchr::memmem::find(&text, b"HTTPS").is_some() => {
-                Err(format!("the port speaks TLS; try {}", with_tls(&self.base)))
+                Err(format!("the port uses TLS; try {}", with_tls(&self.base)))
             }
             404 => Err("there is no monitoring page at this address (404)".to_owned()),
-            status => Err(format!("the server answers with status {status}")),
+            status => Err(format!("the server responded with status {status}")),
         }
     }
 }
@@ -202,9 +202,9 @@ fn with_tls(base: &str) -> String {
 /// Describes an error, with advice for the user.
 fn why(error: &ureq::Error, base: &str) -> String {
     match error {
-        ureq::Error::HostNotFound => "the host is not known".to_owned(),
+        ureq::Error::HostNotFound => "unknown host".to_owned(),
         ureq::Error::Protocol(_) => format!(
-            "the answer is not HTTP. Is this the monitoring port? With TLS, try {}",
+            "the response is not HTTP. Is this the monitoring port? With TLS, try {}",
             with_tls(base)
         ),
         ureq::Error::Io(error) => explained(&error.to_string(), base),
@@ -216,9 +216,9 @@ fn why(error: &ureq::Error, base: &str) -> String {
 fn explained(error: &str, base: &str) -> String {
     if error.contains("InvalidContentType") {
         let plain = base.replacen("https:", "http:", 1);
-        format!("the port does not speak TLS; try {plain}")
+        format!("the port does not use TLS; try {plain}")
     } else if error.contains("UnknownIssuer") || error.contains("CaUsedAsEndEntity") {
-        format!("{error}; -cacert names the file of an authority to trust")
+        format!("{error}; use -cacert to specify a trusted CA file")
     } else {
         error.to_owned()
     }

@@ -89,7 +89,7 @@ fn write(mut state: State, fetcher: &Fetcher, rounds: u32, output: &Output) -> R
     let address = state.address.clone();
     let sample = || {
         let answer = fetcher.wait();
-        answer.map_err(|why| format!("no answer from {address}: {why}"))
+        answer.map_err(|why| format!("no response from {address}: {why}"))
     };
     let first = sample()?;
     let mut names = Names::new();

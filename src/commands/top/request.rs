@@ -296,7 +296,7 @@ fn base_of_url(url: &str) -> Result<String, ParseError> {
 /// the output.
 fn delimiter(text: &str) -> Result<String, &'static str> {
     if text.is_empty() || text.contains(['"', '\n', '\r']) {
-        Err("expected a text without quotes and line ends, such as , or ;")
+        Err("expected a string without quotes or line breaks, such as , or ;")
     } else {
         Ok(text.to_owned())
     }

@@ -71,7 +71,7 @@ fn find_rejected<T: ReadConfig>(
             }
         }
         _ if refusal::<T>(value, path, UnknownFields::Ignore).is_none() => {
-            sentences.push(format!("The server knows no setting {}.", name_of(path)));
+            sentences.push(format!("The server has no setting {}.", name_of(path)));
         }
         _ => {
             let name = name_of(path);

@@ -113,7 +113,7 @@ fn unpack(packed: &str) -> Result<Vec<DefinitionRequest>, String> {
         return Err(format!("packed has more than {BYTES_MAX} bytes"));
     }
     let questions: Vec<DefinitionRequest> = serde_json::from_slice(&text)
-        .map_err(|error| format!("packed is no list of definitions: {error}"))?;
+        .map_err(|error| format!("packed is not a list of definitions: {error}"))?;
     if questions.len() > QUESTIONS_MAX {
         return Err(format!("packed has more than {QUESTIONS_MAX} definitions"));
     }

@@ -237,7 +237,7 @@ impl Rebalancing {
         });
         self.was_uneven = false;
         self.next_at = Some(round.context.time.now);
-        (round.context.outbox).log(Level::Info, "Rebalancing begins".to_owned());
+        (round.context.outbox).log(Level::Info, "Rebalancing started".to_owned());
     }
 
     fn end(&mut self, how: &str, round: &mut RoundContext<'_>) {
@@ -247,7 +247,7 @@ impl Rebalancing {
         }) = self.run.take()
         {
             let text = format!(
-                "Rebalancing {how}, after moves of {replicas} replicas and {leaders} leaders"
+                "Rebalancing {how}, after moving {replicas} replicas and {leaders} leaders"
             );
             round.context.outbox.log(Level::Info, text);
         }
@@ -326,11 +326,11 @@ impl Rebalancing {
         if steps.is_empty() {
             let how = match unsettled(round).next() {
                 Some(it) => format!(
-                    "ends while stream {:?} of account {:?} still moves",
+                    "ended while stream {:?} of account {:?} is still moving",
                     it.name(),
                     it.account
                 ),
-                None => "has no further move that helps".to_owned(),
+                None => "found no further useful move".to_owned(),
             };
             return self.end(&how, round);
         }

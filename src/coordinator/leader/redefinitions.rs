@@ -71,8 +71,8 @@ impl Redefinitions {
         draft.definitions.extend(removals);
         if has_refused {
             outbox.log_once(
-                "The catalog has no room for the definitions of further consumers. These do not \
-                 come back if all replicas of their stream lose their data",
+                "The cluster metadata has no space for more consumer definitions. These consumers \
+                 are not restored if all replicas of their stream lose their data",
             );
         }
     }

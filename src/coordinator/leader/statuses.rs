@@ -169,7 +169,7 @@ impl ReplicaStatuses {
                 let server = known_peers.name(founder);
                 let risk = loss.map_or("", |_| ", which may lack acknowledged messages");
                 let text = format!(
-                    "Stream {name:?} of account {account:?} goes on from its replica on {server:?}{risk}"
+                    "Stream {name:?} of account {account:?} continues from its replica on {server:?}{risk}"
                 );
                 round.context.outbox.log(Level::Warn, text);
                 let unheard = stream.holders.iter().filter(|it| !heard.contains_key(it));
@@ -225,12 +225,12 @@ fn explain(wait: &Wait, known_peers: &Peers) -> Option<String> {
     Some(match wait {
         Wait::Election => return None,
         Wait::Majority(absent) => format!(
-            "waits for {}: too few of its replicas are running",
+            "is waiting for {}: too few of its replicas are running",
             known_peers.names(absent)
         ),
         Wait::Absent(absent) => format!(
-            "waits for {}, which may have messages that the other replicas lack. After a minute, \
-             it goes on without these messages, and reports a loss",
+            "is waiting for {}, which may have messages that the other replicas lack. After a \
+             minute, it continues without these messages, and reports a loss",
             known_peers.names(absent)
         ),
         Wait::Operator { empty, absent } => {
@@ -241,13 +241,14 @@ fn explain(wait: &Wait, known_peers: &Peers) -> Option<String> {
                 format!(" for the data of {}", known_peers.names(&servers))
             };
             format!(
-                "has lost data on a majority of its replicas, and waits{awaited}. To go on with \
-                 what is left, remove one of its peers, or set `on_lost_majority: continue`"
+                "has lost data on a majority of its replicas, and is waiting{awaited}. To continue \
+                 with the remaining data, remove one of its peers, or set `on_lost_majority: \
+                 continue`"
             )
         }
         Wait::Files => {
-            "waits until one of its servers can open its files. If they are damaged on all, \
- put sound ones back, or delete the stream and restore a backup"
+            "is waiting until one of its servers can open its files. If they are damaged on all \
+ servers, put intact files back, or delete the stream and restore a backup"
                 .to_owned()
         }
     })

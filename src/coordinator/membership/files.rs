@@ -175,7 +175,8 @@ pub(super) fn open(
         unusable = Some(Box::new(saved));
     }
     if had_entries || unusable.as_ref().is_some_and(|it| it.has_holes()) {
-        let text = "The catalog of the JetStream cluster is damaged here, and is fetched again";
+        let text =
+            "The JetStream cluster metadata on this server is damaged, and will be fetched again";
         context.outbox.log(Level::Error, text.to_owned());
         let mark = mark.filter(|_| is_sound);
         let members = unusable

@@ -202,13 +202,13 @@ impl Founding {
             let left = ABSENCE_MAX.saturating_sub(waited).as_secs();
             let count = founders.len();
             let text = format!(
-                "JetStream waits for {absent}, which may have streams. In {left} s, a new cluster \
-                 is founded without that. To found it now, request $JS.API.META.RESCUE with \
-                 {{\"quorum_needed\":{count}}} in the system account"
+                "JetStream is waiting for {absent}, which may have streams. In {left} s, a new \
+                 cluster will be formed without waiting further. To form it now, request \
+                 $JS.API.META.RESCUE with {{\"quorum_needed\":{count}}} in the system account"
             );
             context.outbox.log(Level::Warn, text);
             if warned_at.is_none() && found.offer_count(None) > 0 {
-                let text = "Streams are adopted when the cluster is founded";
+                let text = "Streams are adopted when the cluster is formed";
                 context.outbox.log(Level::Info, text.to_owned());
             }
             self.warned_at = Some(now);
@@ -234,7 +234,7 @@ impl Founding {
 
     fn release(&mut self, absent: &str, outbox: &mut Outbox) {
         self.is_released = true;
-        let text = format!("A new JetStream cluster is founded without {absent}");
+        let text = format!("Forming a new JetStream cluster without {absent}");
         outbox.log(Level::Warn, text);
     }
 }

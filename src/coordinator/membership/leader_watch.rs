@@ -57,7 +57,7 @@ impl LeaderWatch {
             self.told_leader = None;
             self.has_told_loss = true;
             let text = "JetStream cluster has no metadata leader: a majority of its servers is \
-                        missing, or has lost its store. If that is for good, ask for a rescue";
+                        missing, or has lost its store. If that is permanent, request a rescue";
             context.outbox.log(Level::Warn, text.to_owned());
         }
         debug_assert!(!self.has_told_loss || self.told_leader.is_none());

@@ -116,17 +116,17 @@ impl LostMajority {
         }
         if !goes_on {
             self.wait = Some(format!(
-                "A majority of the JetStream servers has lost its data, so the cluster waits for that \
-                 of {}. To go on with what is left, ask for a rescue, or set `on_lost_majority: \
-                 continue`",
+                "A majority of the JetStream servers has lost its data, so the cluster is waiting \
+                 for the data of {}. To continue with the remaining data, request a rescue, or set \
+                 `on_lost_majority: continue`",
                 known_peers.names(&[empty, absent].concat())
             ));
             return false;
         }
         if !absent.is_empty() && now.since(since) < ABSENT_WAIT {
             self.wait = Some(format!(
-                "The JetStream cluster waits for {}, which may have a newer catalog than the others. \
-                 After a minute, it goes on without that",
+                "The JetStream cluster is waiting for {}, which may have newer metadata than the \
+                 others. After a minute, it continues without that metadata",
                 known_peers.names(&absent)
             ));
             return false;

@@ -292,31 +292,35 @@ impl Membership {
             ),
             Some(own) if own.is_established() && foreign.is_some() => foreign.map(|name| {
                 format!(
-                    "Server {name:?} belongs to another JetStream cluster, and takes no part in this \
-                     one. If the route or gateway is a mistake, remove it. To let a server join the \
-                     other cluster with its streams, stop it, run \"trunkline store detach\" on its \
-                     store, and start it again"
+                    "Server {name:?} belongs to another JetStream cluster, and is excluded from \
+                     this one. If the route or gateway is a mistake, remove it. To let a server \
+                     join the other cluster with its streams, stop it, run \"trunkline store \
+                     detach\" on its store, and start it again"
                 )
             }),
             Some(own) if !own.catalog.unreadable.is_empty() => {
-                Some("The catalog has entries of a later version: upgrade this server".to_owned())
+                Some("The cluster metadata has entries of a newer version: \
+                      upgrade this server".to_owned())
             }
             None if known.is_none() && self.stale_position().is_some() && !self.has_damaged_catalog() => Some(
-                "This server has the catalog of a JetStream cluster, but not its write-ahead log. \
-                 It waits for a server that has both. If none has, stop all servers and put their \
-                 directories %wal back. To do without these, ask for a rescue".to_owned(),
+                "This server has the metadata of a JetStream cluster, but not its write-ahead log. \
+                 It is waiting for a server that has both. If none has, stop all servers and put \
+                 their directories %wal back. To continue without them, request a \
+                 rescue".to_owned(),
             ).filter(|_| self.leader_watch.is_overdue(now)),
             _ if lost_candidate.is_some() => lost_candidate.map(|peer| {
                 format!(
-                    "This server has voted to go on from the catalog of server {:?}, and waits for \
-                     it. If that server or its store is gone for good, ask for a rescue",
+                    "This server voted to continue from the metadata of server {:?}, and is \
+                     waiting for it. If that server or its store is permanently lost, request a \
+                     rescue",
                     context.known_peers.name(peer)
                 )
             }),
             _ if self.lost_majority.wait().is_some() => self.lost_majority.wait().map(str::to_owned),
             None if known.is_none() && (cluster != 0 || local.has_streams_of_cluster()) => Some(
-                "This server has streams of a JetStream cluster, but not its catalog. It waits for \
-                 a server that has it. To do without, run \"trunkline store detach\"".to_owned(),
+                "This server has streams of a JetStream cluster, but not its metadata. It is \
+                 waiting for a server that has it. To continue without it, run \"trunkline store \
+                 detach\"".to_owned(),
             ).filter(|_| self.leader_watch.is_overdue(now)),
             _ => None,
         };
@@ -446,8 +450,8 @@ impl Membership {
             || group.leader().is_some() && detector.up().any(|(_, beat)| beat.is_established);
         let is_founder = group.identity().group == 1 && group.last().0 > 0;
         if group.is_broken() || known_group.is_some_and(|number| number > group.identity().group) {
-            let text =
-                "The catalog of the JetStream cluster is out of date here, and is fetched again";
+            let text = "The JetStream cluster metadata on this server is out of date, and \
+                        will be fetched again";
             context.outbox.log(Level::Warn, text.to_owned());
             self.former_cluster = group.identity().cluster;
             self.remove_replica(removals);
@@ -547,7 +551,9 @@ impl Membership {
         context.beat_timer.send_soon();
         context.outbox.log(
             Level::Warn,
-            format!("JetStream rescue requested: {needed} servers go on without the others"),
+            format!(
+                "JetStream rescue requested: {needed} servers will continue without the others"
+            ),
         );
         let server = context.setup.server.name.clone();
         context.advise(&ClusterEvent::Rescue {

@@ -97,6 +97,6 @@ impl FoundingQuorum<'_> {
                 "{servers} with JetStream, in {clusters} of the configured clusters, must have links"
             ),
         };
-        format!("JetStream waits for other servers: {links} to each other to found the cluster")
+        format!("JetStream is waiting for other servers: {links} to each other to form the cluster")
     }
 }

@@ -146,7 +146,7 @@ impl Rescue {
         context.beat_timer.send_soon();
         context.outbox.log(
             Level::Warn,
-            "JetStream cluster rescued: the catalog goes on from this server".to_owned(),
+            "JetStream cluster rescued: continuing from this server's metadata".to_owned(),
         );
     }
 }

@@ -157,7 +157,7 @@ impl Vote {
         let earlier = self.receipt;
         let change = promise.map_or(Change::End { earlier }, |promise| {
             let name = context.known_peers.name(promise.candidate);
-            let text = format!("JetStream votes to go on from the catalog of server {name:?}");
+            let text = format!("JetStream votes to continue from the metadata of server {name:?}");
             context.outbox.log(Level::Warn, text);
             let state = State {
                 member: 1,

@@ -103,8 +103,8 @@ impl StoreDirectory {
         let is_new = !format_file.try_exists().map_err(failed)?;
         if is_new && is_store(parent) {
             return Err(format!(
-                "The store_dir {} has the files of a store itself. They belong into {shown}: move \
-                 them there",
+                "The store_dir {} directly contains the files of a store. They belong in {shown}: \
+                 move them there",
                 parent.display()
             ));
         }
@@ -119,9 +119,9 @@ impl StoreDirectory {
         if is_in_parent || is_new && is_nats_server_store(&path).map_err(failed)? {
             let shown = if is_in_parent { parent } else { &path }.display();
             return Err(format!(
-                "The store directory {shown} was written by nats-server. To take its streams \
-                 along, run `trunkline migrate` with the flags of this server, or `trunkline store \
-                 import FROM TO`. Otherwise use another directory"
+                "The store directory {shown} was written by nats-server. To migrate its streams, \
+                 run `trunkline migrate` with the flags of this server, or `trunkline store import \
+                 FROM TO`. Otherwise use another directory"
             ));
         }
         let file = OpenOptions::new()
@@ -135,7 +135,9 @@ impl StoreDirectory {
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(format!("Another server uses the store directory {shown}"));
+                return Err(format!(
+                    "Another server is using the store directory {shown}"
+                ));
             }
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
@@ -370,7 +372,7 @@ impl StoreDirectory {
         let path = parent.join("jetstream");
         let shown = path.display();
         let failed = |error: io::Error| match error.kind() {
-            io::ErrorKind::NotFound => format!("{} has no store of Trunkline", parent.display()),
+            io::ErrorKind::NotFound => format!("{} contains no Trunkline store", parent.display()),
             _ => format!("{shown} cannot be read: {error}"),
         };
         let file = OpenOptions::new()
@@ -387,7 +389,7 @@ impl StoreDirectory {
         match lock(&file) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(format!("A server uses {shown}: stop it first"));
+                return Err(format!("A server is using {shown}: stop it first"));
             }
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }

@@ -37,7 +37,7 @@ fn a_store_is_for_one_server_and_one_user() {
     let mode = fs::metadata(store.path()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
     let refused = StoreDirectory::open(&scratch.0).unwrap_err();
-    assert!(refused.starts_with("Another server uses"), "{refused}");
+    assert!(refused.starts_with("Another server is using"), "{refused}");
     drop(store);
     StoreDirectory::open(&scratch.0).expect("the lock is gone");
 }

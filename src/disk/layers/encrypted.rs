@@ -53,7 +53,7 @@ pub(super) struct FileCipher {
 }
 
 pub(super) fn fill(bytes: &mut [u8]) -> io::Result<()> {
-    rand::fill(bytes).map_err(|_| io::Error::other("the system gives no random bytes"))
+    rand::fill(bytes).map_err(|_| io::Error::other("the system returned no random bytes"))
 }
 
 pub(super) fn random<const BYTES: usize>() -> io::Result<[u8; BYTES]> {

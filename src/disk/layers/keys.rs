@@ -81,7 +81,8 @@ pub(crate) fn unlock(
         None => (keys.previous.as_ref().and_then(open_with), false),
     };
     let secret = secret.ok_or(
-        "is encrypted with another key. To change it, set the old one as `prev_key` for one start",
+        "is encrypted with a different key. To change it, set the old one as `prev_key` for one \
+         start",
     )?;
     Ok(Some(Unlocked { secret, is_current }))
 }

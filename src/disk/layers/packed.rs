@@ -143,7 +143,7 @@ pub(super) fn write(from: &LogFile, length: u32, to: &LogFile) -> io::Result<()>
     for offset in (0..length).step_by(SLICE_BYTES as usize) {
         let slice = from.decrypted(offset, SLICE_BYTES)?;
         if place(0, &slice) != SLICE_BYTES.min(length - offset) {
-            return Err(io::Error::other("its length has changed meanwhile"));
+            return Err(io::Error::other("its length changed in the meantime"));
         }
         out.clear();
         for frame in slice.chunks(FRAME_BYTES as usize) {

@@ -96,7 +96,7 @@ fn repair_header(path: &Path, logger: &Logger) -> io::Result<bool> {
         let file = OpenOptions::new().write(true).open(path)?;
         file.write_all_at(&header.to_bytes(), 0)?;
         let shown = path.display();
-        let text = format!("Store: {shown} had lost its header, and has got it back from a copy");
+        let text = format!("Store: {shown} had lost its header, which was restored from a copy");
         logger.log(Record::new(Level::Warn, text));
     }
     Ok(false)

@@ -42,7 +42,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
     for path in deleted {
         let path = path.display();
         say(&format!(
-            "{path} is left of a deleted stream. The next start removes it"
+            "{path} is left over from a deleted stream. The next start removes it"
         ));
     }
     for path in foreign {
@@ -68,7 +68,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
         let name = match LogId::of_directory(&found.directory) {
             _ if !is_internal => format!("Stream {stream:?} of account {account:?}"),
             LogId::Stream(_) => "The catalog".to_owned(),
-            LogId::Raft(StreamId::CATALOG) => "The Raft log of the catalog".to_owned(),
+            LogId::Raft(StreamId::CATALOG) => "The Raft log of the meta group".to_owned(),
             LogId::Raft(StreamId(number)) => {
                 format!("The Raft log of the stream with the number {number:016x}")
             }
@@ -114,7 +114,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
             say(&format!("    {line}"));
         }
         if is_lost {
-            say("    its Raft log is damaged. A start fetches it from the other servers");
+            say("    its Raft log is damaged. The next start fetches it from the other servers");
         }
         if has_plain {
             are_all_encrypted = false;
@@ -184,14 +184,14 @@ pub fn check_log(mut found: Found, of: Files<'_>) -> Checked {
     if opened.states.contains_key(LOSS_STATE) || of.replay.has_unflushed_end(of.path) {
         let next = opened.log.next_sequence();
         checked.unflushed_end = Some(format!(
-            "it may have lost messages from {next} on, which were written and not flushed at a \
-             power cut or an error of the disk. Its next sequence is {}",
+            "it may have lost messages from {next} on, which were written but not synced before a \
+             power failure or a disk error. Its next sequence is {}",
             next + EARLY_SEQUENCES_MAX
         ));
     }
     for other in found.others {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
-        let note = format!("{name} is no file of the log, and was perhaps set aside earlier");
+        let note = format!("{name} is not a log file, and may have been set aside earlier");
         checked.notes.push(note);
     }
     checked.opened = Some(opened);
@@ -206,10 +206,10 @@ impl Checked {
         if is_unfinished && self.faults.is_empty() && found.others.is_empty() {
             if found.files.is_empty() {
                 self.notes
-                    .push("its creation was not finished. A start removes it".into())
+                    .push("its creation was not completed. The next start removes it".into())
             } else {
                 self.faults
-                    .push("its files are cut, or were never finished".into())
+                    .push("its files are truncated, or were never completed".into())
             }
         } else if !opened.states.contains_key(&b"."[..]) {
             let fault = "its configuration is lost, so the stream is offline";
@@ -223,7 +223,7 @@ impl Checked {
             }
         }
         if has_open_damage(&opened.states) {
-            let fault = "earlier damage has cost it a configuration or a consumer: see /healthz";
+            let fault = "it lost a configuration or a consumer to earlier damage: see /healthz";
             self.faults.push(fault.to_owned());
         }
     }
@@ -236,7 +236,9 @@ impl Checked {
                 return self.read(of, &name, offset, bytes);
             }
             Work::Remove => {
-                let note = format!("{name} is left of an interrupted write. A start removes it");
+                let note = format!(
+                    "{name} is left over from an interrupted write. The next start removes it"
+                );
                 self.notes.push(note);
             }
             Work::Truncate { bytes } => {
@@ -252,11 +254,11 @@ impl Checked {
                     let assurance = if of.replay.has_unflushed_end(of.path) {
                         ""
                     } else {
-                        ", and of which no client was told"
+                        ", which was not acknowledged to any client"
                     };
                     let note = format!(
-                        "{name} ends with {} bytes of a write that was not finished{assurance}. A \
-                         start cuts them off",
+                        "{name} ends with {} bytes of an incomplete write{assurance}. The next \
+                         start truncates them",
                         last + 1
                     );
                     self.notes.push(note);
@@ -288,15 +290,15 @@ impl Checked {
         };
         match Checkpoint::from_bytes(&bytes, number) {
             None => {
-                let note = "its checkpoint is damaged, so a start reads all files";
+                let note = "its checkpoint is damaged, so the next start reads all files";
                 self.notes.push(note.to_owned());
             }
             Some(checkpoint) if checkpoint.fits(files) => {
                 let is_right =
                     checkpoint.state == opened.log.state() && checkpoint.states() == opened.states;
                 if !is_right && self.faults.is_empty() {
-                    let fault = "its checkpoint says something else than its files: remove the \
-                                 file `checkpoint`";
+                    let fault = "its checkpoint does not match its files: remove the file \
+                                 `checkpoint`";
                     self.faults.push(fault.to_owned());
                 }
             }
@@ -320,7 +322,7 @@ impl Checked {
         }
         for file in report.quarantined.iter().chain(&report.unexpected) {
             let name = file.name();
-            let fault = format!("{name} is no part of the stream. A start sets it aside");
+            let fault = format!("{name} is not part of the stream. The next start sets it aside");
             self.faults.push(fault);
         }
         for (name, doubt) in &report.doubts {
@@ -338,7 +340,7 @@ impl Checked {
             });
         }
         if report.misplaced > 0 {
-            let fault = format!("{} messages are not in their order", report.misplaced);
+            let fault = format!("{} messages are out of order", report.misplaced);
             self.faults.push(fault);
         }
     }

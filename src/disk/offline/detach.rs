@@ -170,7 +170,10 @@ fn detach_stream(
             let new = set_aside(&path).map_err(failure(&path))?;
             (
                 false,
-                format!("it is no whole copy, and is set aside as {}", new.display()),
+                format!(
+                    "it is not a complete copy, and is set aside as {}",
+                    new.display()
+                ),
             )
         }
     })

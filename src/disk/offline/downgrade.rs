@@ -139,8 +139,8 @@ fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
         .any(|it| it.state.suspicion == trunkline_wal::Suspicion::Unflushed)
     {
         return Err(format!(
-            "{} cannot be downgraded yet: a power cut may have taken what a replica had not \
-             flushed. Start the server, let its replicas catch up, and stop it again",
+            "{} cannot be downgraded yet: a replica may have lost unsynced data in a power \
+             failure. Start the server, let its replicas catch up, and stop it again",
             root.display()
         ));
     }
@@ -228,8 +228,8 @@ fn write_raft_logs(
         if worked.is_none() || log.durable() != log.end() {
             return Err(format!(
                 "Could not write {}. Free space on the disk if it is full, or remove the cause \
-                 that is named above, and run the command again. Take nothing out of the store: \
-                 it is whole, and this version can still use it",
+                 that is named above, and run the command again. Do not remove anything from the \
+                 store: it is intact, and this version can still use it",
                 path.display()
             ));
         }

@@ -128,7 +128,7 @@ impl Staging {
             Ok(()) => {}
             Err(TryLockError::Error(error)) => return Err(failed(error)),
             Err(TryLockError::WouldBlock) => {
-                return Err(format!("Another command writes to {}", path.display()));
+                return Err(format!("Another command is writing to {}", path.display()));
             }
         }
         match fs::remove_dir_all(path.join(STORE)) {

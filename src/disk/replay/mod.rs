@@ -86,7 +86,7 @@ fn take_earlier_error(store: &Path, logger: &Logger) -> io::Result<()> {
         shorten(store, early_log)?;
     }
     let error = io::Error::from(error);
-    let text = format!("Store: an earlier write to its file system has failed: {error}");
+    let text = format!("Store: an earlier write to its file system failed: {error}");
     logger.log(Record::new(Level::Warn, text));
     Ok(())
 }

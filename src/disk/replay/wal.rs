@@ -29,7 +29,7 @@ impl Replay {
             }
             let bytes = self.directory.read(*name).map_err(failed)?;
             let added = reader.add_file(*name, &bytes);
-            added.map_err(|_| failed(io::Error::other("it is encrypted with another key")))?;
+            added.map_err(|_| failed(io::Error::other("it is encrypted with a different key")))?;
         }
         for (run, wal) in &self.witnesses {
             reader.expect(*run, *wal);

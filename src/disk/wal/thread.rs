@@ -142,7 +142,7 @@ impl WriteJob {
         result.inspect_err(|error| {
             let path = path_of(disk.store.path(), write.file);
             let text = format!(
-                "Store: acknowledgements wait for the flush for a while, after a write to {}: {error}",
+                "Store: acknowledgements temporarily wait for fsync, after a write to {}: {error}",
                 path.display()
             );
             disk.logger.log(Record::new(Level::Warn, text));

@@ -129,7 +129,7 @@ impl Catalog {
     pub fn restore(&mut self, entry: Entry) -> Result<Claimed, &'static str> {
         let name = entry.config.name.clone();
         if self.streams.contains_key(&name) {
-            return Err("its name is that of another stream");
+            return Err("another stream has the same name");
         }
         let subjects = &entry.config.subjects;
         let comparison = Comparison::unlimited(&self.meter);

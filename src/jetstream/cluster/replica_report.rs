@@ -115,13 +115,13 @@ impl ReplicaView<'_> {
         Some(if group.leader().is_none() {
             "its group has no leader"
         } else if group.is_full() {
-            "its server has no room for it"
+            "its server has no space for it"
         } else if !group.is_voter() || self.0.is_receiving() {
-            "it gets a copy from its leader"
+            "it is receiving a copy from its leader"
         } else if !group.has_caught_up()
             || !group.is_leader() && applied + LAG_MAX < group.committed()
         {
-            "it catches up with its leader"
+            "it is catching up with its leader"
         } else {
             return None;
         })

@@ -82,7 +82,7 @@ impl StreamView<'_> {
     pub(super) fn report_failure(&mut self) {
         let slot = &*self.slot;
         let why = slot.failure().expect("it has failed").outage.text();
-        let what = format!("is offline, and is tried again: {why}");
+        let what = format!("is offline, and will be retried: {why}");
         self.context.responder.report(&slot.name, &what);
     }
 

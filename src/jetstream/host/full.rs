@@ -44,7 +44,7 @@ impl HostContext {
         };
         let line = format!(
             "JetStream resource limits exceeded for server: {cause}, so replicas of account {:?} \
-             on this server store no more messages",
+             on this server cannot store more messages",
             self.responder.account
         );
         self.refusals.note(limit, 0, line);
@@ -74,7 +74,7 @@ impl StreamView<'_> {
         let names: Vec<String> = peers.map(|it| context.known_peers().name(it)).collect();
         let line = format!(
             "JetStream resource limits exceeded for server: {} is reached on {}, so messages of \
-             account {:?} are refused",
+             account {:?} are rejected",
             limit.name(),
             names.join(" and "),
             context.responder.account
@@ -88,8 +88,8 @@ impl StreamView<'_> {
         let stream = &self.slot.name;
         let account = &self.context.responder.account;
         let line = format!(
-            "JetStream stream {stream:?} of account {account:?} refuses messages: its backlog is \
-             full"
+            "JetStream stream {stream:?} of account {account:?} is rejecting messages: its backlog \
+             is full"
         );
         self.context.refusals.note(Limit::Backlog, count, line);
     }

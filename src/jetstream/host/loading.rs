@@ -125,7 +125,7 @@ impl StreamView<'_> {
             self.context.responder.report(&name, &what);
         }
         for file in &report.missing {
-            let what = format!("misses its file {}", file.name());
+            let what = format!("is missing its file {}", file.name());
             self.context.responder.report(&name, &what);
         }
         // A replica is repaired from the others.

@@ -68,7 +68,7 @@ impl Limit {
         };
         format!(
             "JetStream resource limits exceeded for {whose}: {} is reached, so {what} of account \
-             {account:?} are refused",
+             {account:?} are rejected",
             self.name()
         )
     }

@@ -137,8 +137,8 @@ impl StreamTable {
             self.by_name.contains_key(name),
             self.by_id.contains_key(&id),
         ) {
-            (true, _) => Err("its name is that of another stream"),
-            (_, true) => Err("its number is that of another stream"),
+            (true, _) => Err("another stream has the same name"),
+            (_, true) => Err("another stream has the same number"),
             _ => Ok(()),
         }
     }

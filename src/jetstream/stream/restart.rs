@@ -85,9 +85,8 @@ impl Stream {
     /// subject.
     pub fn open_damage(&self) -> Option<String> {
         if self.core.damage.is_unconfirmed {
-            let text = "may have lost a change of its configuration or of its consumers to \
-                        damage: check them, and update the stream. Until then its limits remove \
-                        no message";
+            let text = "may have lost a change of its configuration or of its consumers to damage: \
+                        check them, and update the stream. Until then its limits are not enforced";
             return Some(text.to_owned());
         }
         let name = self.core.damage.offline_consumers.first()?;
@@ -141,7 +140,7 @@ impl Stream {
     /// operator.
     pub fn damaged_consumers(&self) -> impl Iterator<Item = (&str, &'static str)> {
         let offline = "is damaged, and offline until it is created again or deleted";
-        let set_back = "may have lost progress to damage, and delivers some messages again";
+        let set_back = "may have lost progress to damage, and will redeliver some messages";
         let Damage {
             offline_consumers: names,
             set_back: others,

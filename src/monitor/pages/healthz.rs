@@ -127,7 +127,7 @@ fn mesh(context: &MonitorContext) -> Option<Failure> {
     let text = match (status.unreachable.as_slice(), status.links_missing) {
         ([], 0) => return None,
         ([], links) => format!("links to other servers are missing: {links}"),
-        (routes, _) => format!("no server answers at {}", routes.join(", ")),
+        (routes, _) => format!("no server responds at {}", routes.join(", ")),
     };
     Some(Failure::new(
         StatusCode::SERVICE_UNAVAILABLE,

@@ -100,7 +100,7 @@ impl Scan<'_> {
     pub(crate) async fn edges(&self, wanted: EdgeFilter) -> Result<Vec<EdgeRecord>, Refusal> {
         let check = |edge: &EdgeRecord| {
             let bytes = edge.subscriptions().map(RemoteSubscription::json_bytes);
-            self.count_listed(bytes.sum(), "ask without subs, or for one account")
+            self.count_listed(bytes.sum(), "retry without subs, or for one account")
         };
         self.surveyor.edges(wanted, check).await
     }
@@ -118,7 +118,7 @@ impl Scan<'_> {
                 self.surveyor.run(link.shard, command).await?
             {
                 let bytes = page.iter().map(RemoteSubscription::json_bytes).sum();
-                self.count_listed(bytes, "ask without subs")?;
+                self.count_listed(bytes, "retry without subs")?;
                 all.extend(page);
                 from = next;
             }

@@ -196,7 +196,7 @@ async fn receive<T>(shard: ShardId, answer: oneshot::Receiver<T>) -> Result<T, R
 }
 
 fn silent(shard: ShardId) -> Refusal {
-    Refusal::Unavailable(format!("shard {shard} does not answer"))
+    Refusal::Unavailable(format!("shard {shard} is not responding"))
 }
 
 /// The permit to send many queries. Only one exists at a time.
@@ -513,7 +513,7 @@ impl Scan<'_> {
             {
                 matching += more;
                 let bytes = records.iter().map(SubscriptionRecord::json_bytes).sum();
-                self.count_listed(bytes, "ask for fewer with limit")?;
+                self.count_listed(bytes, "use limit to request fewer")?;
                 all.extend(records);
                 from = next;
             }

@@ -33,15 +33,18 @@ pub(super) fn of_archive(context: &MonitorContext) -> Vec<Trouble> {
     let lag = status.lag(context.clock());
     if lag > LAG_MAX + 2 * options.interval {
         let cause = if status.unreachable.is_none() && status.failed_streams.is_empty() {
-            ": the bucket takes them too slowly, or a first upload is under way"
+            ": the bucket accepts them too slowly, or a first upload is under way"
         } else {
             ""
         };
-        let text = format!("lacks changes of the last {} s{cause}", lag.as_secs());
+        let text = format!(
+            "is missing the changes of the last {} s{cause}",
+            lag.as_secs()
+        );
         all.push(Trouble::warning("archive_behind", text));
     }
     if let Some(what) = &status.damaged {
-        let text = format!("is not whole: {what}. Run `trunkline archive verify`");
+        let text = format!("is incomplete: {what}. Run `trunkline archive verify`");
         all.push(Trouble::critical("archive_damaged", text));
     }
     if status.is_forked {

@@ -71,7 +71,8 @@ pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Headroom) -> Option<Trou
         None => "only the account and the store limit it".to_owned(),
     };
     let text = format!(
-        "falls behind: its backlog of {is} messages has grown by {growth} in {}, and {outlook}",
+        "is falling behind: its backlog of {is} messages has grown by {growth} in {}, and \
+         {outlook}",
         uptime(Duration::from_secs(seconds.into()))
     );
     Some(Trouble::warning("backlog_growing", text))
@@ -97,7 +98,7 @@ mod tests {
         assert_eq!(
             text([900, 0, 300, 600, 900], Some(6000)).as_deref(),
             Some(
-                "falls behind: its backlog of 900 messages has grown by 900 in 1m30s, and may \
+                "is falling behind: its backlog of 900 messages has grown by 900 in 1m30s, and may \
                  reach the stream's max_msgs in 10m0s"
             )
         );

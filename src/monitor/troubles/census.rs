@@ -422,7 +422,7 @@ impl Census {
                 && let Some(why) = refused.get(&[&*one.name, &one.stream, &one.account])
             {
                 let text = format!(
-                    "refuses the pulls of its clients, with {} left: {why}",
+                    "is rejecting its clients' pull requests, with {} left: {why}",
                     some(one.lag(), "message")
                 );
                 let trouble = Trouble::critical("pulls_refused", text);

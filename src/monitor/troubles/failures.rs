@@ -162,20 +162,20 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
     let outcome = failure.reason.outcome;
     let is_over = quiet_for >= OVER_AFTER;
     let (verb, things) = match outcome {
-        Outcome::RefusedPublish => ("refused", "publishes"),
-        Outcome::RefusedRequest => ("refused", "requests"),
-        Outcome::RefusedSubscription if failure.count == 1 => ("refused", "subscription"),
-        Outcome::RefusedSubscription => ("refused", "subscriptions"),
-        Outcome::RefusedConnection => ("refused", "connections"),
+        Outcome::RefusedPublish => ("rejected", "publishes"),
+        Outcome::RefusedRequest => ("rejected", "requests"),
+        Outcome::RefusedSubscription if failure.count == 1 => ("rejected", "subscription"),
+        Outcome::RefusedSubscription => ("rejected", "subscriptions"),
+        Outcome::RefusedConnection => ("rejected", "connections"),
         Outcome::Disconnected => ("closed", "connections"),
         Outcome::Dropped => ("dropped", "messages"),
-        Outcome::GivenUp => ("given up", "messages"),
+        Outcome::GivenUp => ("given up on", "messages"),
         Outcome::Repeated => ("repeated", "messages"),
     };
     let pace = match rate(sum, now) {
         _ if is_over || is_lasting(outcome) => format!("the last {} ago", uptime(quiet_for)),
-        rate @ 1.0.. => format!("{rate:.0} a second"),
-        rate => format!("{:.0} a minute", (rate * 60.0).max(1.0)),
+        rate @ 1.0.. => format!("{rate:.0} per second"),
+        rate => format!("{:.0} per minute", (rate * 60.0).max(1.0)),
     };
     let count = failure.count;
     let why = &failure.text;
@@ -341,7 +341,7 @@ mod tests {
     fn a_refusal_is_a_trouble_while_it_goes_on() {
         let full = Reason::new(Outcome::RefusedPublish, "full");
         assert_eq!(after(full, &[("a", 0, 3), ("a", 40, 3)], 41), []);
-        let text = "has refused 80 publishes in the last 5 minutes, 7 a second: why";
+        let text = "has rejected 80 publishes in the last 5 minutes, 7 per second: why";
         let burst = [("a", 0, 40), ("b", 10, 40)];
         assert_eq!(
             after(full, &burst, 11),
@@ -350,13 +350,13 @@ mod tests {
         assert_eq!(after(full, &burst, 70), []);
         assert_eq!(after(full.expected_if(true), &burst, 11), []);
         let trickle = after(full, &[("a", 0, 1), ("a", 45, 1), ("a", 90, 1)], 91);
-        assert!(trickle[0].1.contains("2 a minute"), "{trickle:?}");
+        assert!(trickle[0].1.contains("2 per minute"), "{trickle:?}");
     }
 
     #[test]
     fn one_refused_subscription_is_a_trouble() {
         let denied = Reason::new(Outcome::RefusedSubscription, "permissions_violation");
-        let text = "has refused 1 subscription in the last 5 minutes, the last 2m0s ago: why";
+        let text = "has rejected 1 subscription in the last 5 minutes, the last 2m0s ago: why";
         assert_eq!(
             after(denied, &[("a", 0, 1)], 120),
             [(Level::Warning, text.to_owned())]
@@ -366,7 +366,7 @@ mod tests {
     #[test]
     fn lost_work_stays_a_trouble_for_five_minutes() {
         let lost = Reason::new(Outcome::GivenUp, "max_deliver");
-        let text = "has given up 126 messages in the last 5 minutes, the last 2m0s ago: why";
+        let text = "has given up on 126 messages in the last 5 minutes, the last 2m0s ago: why";
         assert_eq!(
             after(lost, &[("", 0, 126)], 120),
             [(Level::Warning, text.to_owned())]

@@ -74,8 +74,8 @@ impl Flushes {
         let stalls = self.samples.iter().filter(|one| one.longest >= FLUSH_STALL);
         (stalls.count() >= STALLS_MIN).then(|| {
             let text = format!(
-                "has a disk that stalls: in the last {RECENT_MINUTES} minutes, several flushes took \
-                 over a second, and the longest {:.1} s",
+                "has a stalling disk: in the last {RECENT_MINUTES} minutes, several fsyncs took \
+                 over a second, and the longest took {:.1} s",
                 self.longest().as_secs_f64()
             );
             Trouble::warning("slow_disk", text)
@@ -108,9 +108,15 @@ mod tests {
     fn a_disk_is_a_trouble_if_it_stalls_again_or_stands_still() {
         assert!(after(&[2, 3000, 2, 0, 2]).trouble().is_none());
         let trouble = after(&[2, 3000, 2, 3100]).trouble().expect("two stalls");
-        assert!(trouble.text.ends_with("the longest 3.1 s"), "{trouble:?}");
+        assert!(
+            trouble.text.ends_with("the longest took 3.1 s"),
+            "{trouble:?}"
+        );
         let trouble = after(&[2, 0, 0, 0]).trouble().expect("no write ends");
-        assert!(trouble.text.ends_with("the longest 10.0 s"), "{trouble:?}");
+        assert!(
+            trouble.text.ends_with("the longest took 10.0 s"),
+            "{trouble:?}"
+        );
     }
 
     #[test]

@@ -163,7 +163,7 @@ fn drops_of(
         (
             requests_refused,
             "import_limit",
-            "too many requests to another account wait for their responses",
+            "too many requests to another account are waiting for responses",
         ),
         (
             responses_congested,
@@ -173,12 +173,12 @@ fn drops_of(
         (
             dropped_link_full,
             "link_full",
-            "a link to another server had no room for them",
+            "the buffer of a link to another server was full",
         ),
         (
             dropped_unfit,
             "unfit_for_mqtt",
-            "their subjects are no MQTT topics, or they are too large for a device",
+            "their subjects are not valid MQTT topics, or they are too large for a device",
         ),
     ]
 }

@@ -27,7 +27,8 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Troub
                 let count = some(lost.recent, "message");
                 let max = info.config.max_deliver;
                 let text = format!(
-                    "has given up {count}, {}: no ack came, and its max_deliver is {max}",
+                    "has given up on {count}, {}: no ack was received, and its max_deliver is \
+                     {max}",
                     last(stream, lost)
                 );
                 troubles.push(Trouble {
@@ -55,8 +56,8 @@ pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<
     for lost in lost {
         if lost.cause == Cause::Origin {
             let text = format!(
-                "has skipped up to {}, {}: its origin had removed them before they were copied, \
-                 or was made anew",
+                "has skipped up to {}, {}: its origin had removed them before they were copied, or \
+                 was recreated",
                 some(lost.recent, "message"),
                 last(stream, lost)
             );

@@ -82,9 +82,9 @@ pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, R
 
 fn of_route(fault: &RouteFailure) -> Trouble {
     let what = if fault.is_refused {
-        "is refused"
+        "is rejected"
     } else {
-        "reaches no server"
+        "cannot reach any server"
     };
     let trouble = Trouble {
         cause: fault.departed.clone().unwrap_or_default(),
@@ -138,7 +138,7 @@ async fn of_missing(
         let departure = state.mesh.departures.iter().find(|one| one.name == name);
         let mut reason = match departure {
             _ if links.iter().any(|link| link.facts.server_name == name) => {
-                "its routes are open, but its JetStream does not answer".to_owned()
+                "its routes are open, but its JetStream is not responding".to_owned()
             }
             Some(departure) => departure.reason.to_owned(),
             None => format!("{} has no route to it", state.info.server_name),
@@ -186,7 +186,7 @@ pub fn of_stranded(stream: &StrandedReport) -> Trouble {
 pub fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Trouble> {
     (stream.replicas == 1 && !stream.is_in_memory()).then(|| {
         let text = format!(
-            "stores nothing: the disk of server {own} has finished no write for {}s",
+            "cannot store messages: the disk of server {own} has not completed a write for {}s",
             stuck_for.as_secs()
         );
         Trouble::critical("disk", text).of(&stream.account, &stream.name, "")
@@ -197,7 +197,7 @@ pub fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Tro
 pub fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
     let mut all: Vec<Trouble> = catalog.stranded.iter().map(of_stranded).collect();
     for left in &catalog.left_out {
-        let text = format!("is left out on server {own}: {}", left.why);
+        let text = format!("is not loaded on server {own}: {}", left.why);
         let trouble = if left.is_superseded {
             Trouble::warning("stream_left_out", text)
         } else {
@@ -207,8 +207,9 @@ pub fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
     }
     if catalog.was_rescued {
         let text = format!(
-            "has gone on from the catalog of {own}, without a majority. Streams that were created, \
-             changed or deleted while that server was behind may be missing, or as they were before"
+            "has continued from the metadata of {own}, without a majority. Streams that were \
+             created, changed or deleted while that server was behind may be missing, or as they \
+             were before"
         );
         all.push(Trouble::critical("catalog_rescued", text).about("The cluster"));
     }
@@ -224,7 +225,7 @@ pub fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
     }
     if let Some(time) = catalog.disk_stuck_for {
         let text = format!(
-            "stores nothing: its disk has finished no write for {}s",
+            "cannot store messages: its disk has not completed a write for {}s",
             time.as_secs()
         );
         all.push(Trouble::critical("disk", text).about(format!("Server {own}")));
@@ -242,7 +243,7 @@ pub fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
 pub fn leaderless(catalog: &CatalogReport) -> Option<Trouble> {
     let text = match &catalog.awaited {
         _ if !catalog.cluster.leader.is_empty() => return None,
-        Some(absent) => format!("is not founded yet: it waits for {absent}"),
+        Some(absent) => format!("is not formed yet: it is waiting for {absent}"),
         None => "has no leader: streams and consumers cannot be created or changed".to_owned(),
     };
     Some(Trouble::critical("no_leader", text).about("The cluster"))

@@ -150,9 +150,11 @@ impl Restarts {
         let joining = joining.filter(|_| now.since(Now::ZERO) < ELECTED_WITHIN);
         let mut text = match (latest, joining) {
             (Some((name, Restart { back_at: None, .. })), _) => {
-                format!("waits for server {name}, which was stopped on purpose")
+                format!("is waiting for server {name}, which was stopped on purpose")
             }
-            (Some((name, _)), _) => format!("settles after a planned restart of server {name}"),
+            (Some((name, _)), _) => {
+                format!("is recovering after a planned restart of server {name}")
+            }
             (None, Some(own)) => format!("is being joined by server {own}, which has just started"),
             (None, None) => return,
         };

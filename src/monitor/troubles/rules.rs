@@ -352,8 +352,8 @@ async fn of_server(
         }
     }
     if let Some(at) = state.reload_refused_at {
-        let text =
-            "has refused a reload, and runs with its earlier configuration: its log says why";
+        let text = "rejected a reload, and is running with its previous configuration: \
+                    see its log for the reason";
         all.push(Trouble {
             since: Some(Time(context.time_of_day(at))),
             ..Trouble::warning("reload_refused", text).about(&server)
@@ -372,7 +372,7 @@ async fn of_server(
         all.push(
             Trouble::notice(
                 "lame_duck",
-                "is in lame duck mode, and sends its clients away",
+                "is in lame duck mode, and is disconnecting its clients",
             )
             .about(&server),
         );

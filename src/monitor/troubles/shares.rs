@@ -120,11 +120,11 @@ impl StreamShares {
         }
 
         let why = if unwanted >= duplicates {
-            "its retention is interest, and no consumer wants them"
+            "it has interest retention, and no consumer matches them"
         } else {
             "they repeat the Nats-Msg-Id of an earlier message"
         };
-        let text = format!("has not kept {unkept} of its last {published} messages: {why}");
+        let text = format!("did not store {unkept} of its last {published} messages: {why}");
         Some(Trouble::warning("nothing_kept", text))
     }
 }
@@ -155,8 +155,8 @@ impl ConsumerShares {
         let [deliveries, again, terminated, overtaken] = self.0.growth();
         if is_most(overtaken, overtaken + deliveries) {
             let text = format!(
-                "has missed {overtaken} messages lately: a TTL, a rollup or max_msgs_per_subject \
-                 has removed them first"
+                "has missed {overtaken} messages recently: a TTL, a rollup or max_msgs_per_subject \
+                 removed them first"
             );
             return Some(Trouble::warning("overtaken", text));
         }
@@ -214,7 +214,10 @@ mod tests {
         assert_eq!(count(150, 1_000_000, 0), None);
 
         let text = count(300, 1_000_020, 20).expect("the earlier messages hide nothing");
-        assert!(text.starts_with("has not kept 20 of its last 20"), "{text}");
+        assert!(
+            text.starts_with("did not store 20 of its last 20"),
+            "{text}"
+        );
 
         assert!(count(450, 1_000_020, 20).is_none());
     }

@@ -88,14 +88,14 @@ impl Silences {
     /// The reason for rejecting the request.
     pub fn order(&mut self, order: &SilenceRequest, now: u64) -> Result<Silence, &'static str> {
         let (seconds, covers) = match order.seconds {
-            _ if order.kind.is_empty() => return Err("the kind of the trouble is missing"),
+            _ if order.kind.is_empty() => return Err("the alert's kind is missing"),
             Some(seconds @ ..=SECONDS_MAX) => (
                 seconds,
                 Covers::Level(order.level.unwrap_or(Level::Critical)),
             ),
             Some(_) => return Err("a silence lasts at most 30 days"),
             None if order.last_loss.is_empty() => {
-                return Err("seconds are required, unless the trouble has a last_loss to dismiss");
+                return Err("seconds are required, unless the alert has a last_loss to dismiss");
             }
             None => (
                 LOSS_RECENT_FOR.as_secs(),
@@ -117,7 +117,7 @@ impl Silences {
         if self.merge(silence.clone()) {
             Ok(silence)
         } else {
-            Err("too many troubles are silenced or dismissed")
+            Err("too many alerts are silenced or dismissed")
         }
     }
 

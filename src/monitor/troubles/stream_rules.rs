@@ -67,7 +67,7 @@ pub fn of_stream(
     }
     if info.config.is_filling() {
         let text = if info.config.name == RECORD_NAME {
-            "has the record of a migration that has not ended"
+            "has the record of an unfinished migration"
         } else {
             "is being filled by a migration, and serves no client until the cut-over"
         };
@@ -106,7 +106,7 @@ fn leaderless(info: &StreamInfo) -> Option<Trouble> {
     let offline = cluster.replicas.iter().find(|peer| peer.offline);
     is_leaderless.then(|| Trouble {
         cause: offline.map(|peer| peer.name.clone()).unwrap_or_default(),
-        ..Trouble::critical("no_leader", "has no leader, and takes no messages")
+        ..Trouble::critical("no_leader", "has no leader, and cannot accept messages")
     })
 }
 
@@ -118,8 +118,8 @@ pub(super) fn unserved(count: u64, server: &str) -> Trouble {
         _ => format!(", with {}", some(count - 1, "other stream")),
     };
     let text = format!(
-        "is left out on server {server}{others}: its account has no JetStream there, so no client \
-         can reach it"
+        "is not loaded on server {server}{others}: its account has no JetStream there, so no \
+         client can reach it"
     );
     Trouble::warning("stream_left_out", text)
 }
@@ -133,14 +133,16 @@ fn lost(info: &StreamInfo) -> Option<Trouble> {
         |it: &&Loss| it.is_recent(wall) || lost.bytes > 0 && it.cause == LossCause::Damage;
     let newest = all.iter().rfind(is_shown)?;
     let cause = match newest.cause {
-        LossCause::PowerCut => "a power cut came before their flush",
+        LossCause::PowerCut => "power was lost before they were synced",
         LossCause::Damage if lost.bytes > 0 => "its files were damaged",
         LossCause::Damage => "its files were damaged or missing",
         LossCause::LostMajority if info.config.num_replicas == 1 => {
-            "its server was lost, or could not vouch for its log"
+            "its server was lost, or could not confirm that its log was complete"
         }
-        LossCause::LostMajority => "a majority of its replicas could not vouch for their logs",
-        LossCause::Fork => "a replica had another history",
+        LossCause::LostMajority => {
+            "a majority of its replicas could not confirm that their logs were complete"
+        }
+        LossCause::Fork => "a replica had a divergent history",
     };
     let first = all
         .iter()
@@ -183,7 +185,7 @@ fn degraded(info: &StreamInfo) -> Option<Trouble> {
         .filter(|peer| peer.offline)
         .map(|peer| &*peer.name)
         .collect();
-    let text = || format!("lacks its replica on {}", names.join(", "));
+    let text = || format!("is missing its replica on {}", names.join(", "));
     names.first().map(|first| Trouble {
         cause: (*first).to_owned(),
         ..Trouble::warning("replica_missing", text())
@@ -197,7 +199,7 @@ fn trailing(info: &StreamInfo) -> Option<Trouble> {
     let behind = peers.filter(|peer| !peer.offline && peer.lag >= LAG_MIN);
     let last = behind.max_by_key(|peer| peer.lag)?;
     let text = format!(
-        "is not current: it lacks {} entries of its leader's log",
+        "is not current: it is {} entries behind its leader's log",
         last.lag
     );
     Some(Trouble {
@@ -211,10 +213,10 @@ fn trailing(info: &StreamInfo) -> Option<Trouble> {
 fn full(info: &StreamInfo) -> Option<Trouble> {
     let effect = match (info.config.discard, info.config.retention) {
         _ if info.config.sealed => return None,
-        (Discard::New, _) => "refuses new messages",
+        (Discard::New, _) => "rejects new messages",
         (_, Retention::Limits) => return None,
         _ if is_on(&info.config.metadata, MEANT_LOSSES_KEY) => return None,
-        _ => "drops messages that are not handled",
+        _ => "drops unprocessed messages",
     };
     Some(match fullness(info).filter(|used| *used >= NEAR_PERCENT)? {
         FULL_PERCENT.. => Trouble::critical("stream_full", format!("is full, and {effect}")),
@@ -338,7 +340,8 @@ fn unmatched_order(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Troub
     } else {
         return None;
     };
-    let text = format!("keeps no order: its {ORDER_KEY} is {pattern}, which matches {lack}");
+    let text =
+        format!("does not order messages: its {ORDER_KEY} is {pattern}, which matches {lack}");
     Some(of_metadata(text))
 }
 
@@ -349,7 +352,7 @@ fn starts_ahead(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble>
     let last = stream.state.last_seq;
     (start.saturating_sub(1) > last && stream.state.last_time > consumer.created).then(|| {
         let text =
-            format!("passes over new messages: it starts at {start}, and its stream is at {last}");
+            format!("is skipping new messages: it starts at {start}, and its stream is at {last}");
         Trouble::warning("starts_ahead", text)
     })
 }
@@ -405,14 +408,14 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
         Stall::NoClient if !info.config.is_durable() => return None,
         Stall::NoClient => {
             let lack = match (info.config.is_push(), &*info.config.deliver_group) {
-                (false, _) => "pulls".to_owned(),
-                (true, "") => "subscribes".to_owned(),
-                (true, group) => format!("subscribes in the queue group {group}"),
+                (false, _) => "active pull request".to_owned(),
+                (true, "") => "subscriber".to_owned(),
+                (true, group) => format!("subscriber in the queue group {group}"),
             };
             Trouble::warning(
                 "no_client",
                 format!(
-                    "has no client that {lack}, with {} left",
+                    "has no {lack}, with {} left",
                     messages(left + unacked as u64)
                 ),
             )
@@ -420,7 +423,7 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
         Stall::FlowControl => Trouble::warning(
             "flow_control",
             format!(
-                "gets no answer to its flow control, with {} left",
+                "is getting no flow control responses, with {} left",
                 messages(left)
             ),
         ),
@@ -436,7 +439,7 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
             is_planned,
         } => {
             let count = messages(info.num_redelivered);
-            let text = format!("delivers {count} again and again, and gets no ack");
+            let text = format!("keeps redelivering {count} without receiving an ack");
             if *deliveries >= DELIVERIES_CRITICAL && !is_planned {
                 Trouble::critical("redelivering", text)
             } else {
@@ -450,7 +453,8 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
         Stall::AckFloor { deliveries } => Trouble::warning(
             "ack_floor",
             format!(
-                "gets no ack for message {} after {deliveries} {}, so its ack floor stands still",
+                "has received no ack for message {} after {deliveries} {}, so its ack floor is not \
+                 advancing",
                 info.first_pending?,
                 if *deliveries == 1 {
                     "delivery"

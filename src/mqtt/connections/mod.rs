@@ -106,7 +106,7 @@ impl Connections {
             Some(Reason::UNAVAILABLE)
         } else if is_persistent && !is_kept && !io.may_grow {
             core.output
-                .warn("has no room for a new MQTT session".to_owned());
+                .warn("has no space for a new MQTT session".to_owned());
             Some(Reason::QUOTA_EXCEEDED)
         } else {
             None

@@ -304,7 +304,7 @@ impl Spreading {
             return Some(SPREAD_REQUEST_TTL);
         } else if !io.may_grow || io.room < io.log.bytes() {
             // During the transfer, retained messages take up twice their space.
-            self.postpone_spread(core, "it has less room left than it uses", now);
+            self.postpone_spread(core, "it has less free space than it uses", now);
         } else if is_allowed && silent == 0 {
             leader.wish = None;
             self.decide(

@@ -128,8 +128,8 @@ impl Spreading {
         if *warn_at <= now {
             *warn_at = now.after(WARN_EVERY);
             core.output.warn(format!(
-                "refuses the MQTT clients of a server of an earlier release, which cannot use {} \
-                 session stores: upgrade that server",
+                "rejects MQTT clients from a server that runs an earlier release, which cannot use \
+                 {} session stores: upgrade that server",
                 layout.count
             ));
         }

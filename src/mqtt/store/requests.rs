@@ -103,7 +103,7 @@ impl SessionStore {
                     Some(None) => self
                         .core
                         .output
-                        .warn("has got a request of a later version".to_owned()),
+                        .warn("received a request of a newer version".to_owned()),
                     None => {}
                 }
             }

@@ -62,7 +62,7 @@ impl Subscriptions {
             return Reason::QUOTA_EXCEEDED;
         } else if is_kept && before.is_none() && !io.may_grow {
             core.output
-                .warn("has no room for a new subscription of an MQTT session".to_owned());
+                .warn("has no space for a new subscription of an MQTT session".to_owned());
             core.output.count(StoreFailure::NoRoomForFilter, pattern);
             return Reason::QUOTA_EXCEEDED;
         }
@@ -296,7 +296,7 @@ impl Subscriptions {
         } else if !is_empty {
             let id = String::from_utf8_lossy(&core.sessions[shared].id[1..]);
             core.output.warn(format!(
-                "drops the messages of the shared subscription {id:.200?}: no member is left"
+                "is dropping the messages of the shared subscription {id:.200?}: no member is left"
             ));
         }
         self.end_shared(core, shared, io);

@@ -72,10 +72,13 @@ pub fn usable_at_once() -> usize {
 pub fn for_shards(shards: u8, pin: Pin) -> Result<Vec<Core>, Unpinned> {
     let unpinned = |level, why| Err(Unpinned { level, why });
     if pin == Pin::Never {
-        return unpinned(Level::Info, "The option pin says never".to_owned());
+        return unpinned(Level::Info, "The pin option is set to never".to_owned());
     }
     if let Err(refusal) = scheduler::granted().pinning {
-        let why = format!("Threads may not choose their cores ({})", refusal.text());
+        let why = format!(
+            "Setting thread affinity is not permitted ({})",
+            refusal.text()
+        );
         return unpinned(Level::Warn, why);
     }
     let have = allowed().len();
@@ -307,7 +310,7 @@ pub fn shard_count(asked: Option<u8>, memory_limit: Option<u64>) -> (u8, Option<
     let why_fewer = (count < cores).then(|| {
         format!(
             "Using {count} of {cores} cores: one shard for each {MIB_FOR_A_SHARD} MB of the memory \
-             limit of {}. The option shards sets another number",
+             limit of {}. Set the shards option to override this",
             budget.described()
         )
     });

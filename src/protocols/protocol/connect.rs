@@ -170,7 +170,7 @@ impl fmt::Display for InvalidConnect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.category {
             Category::Data => "a value of the wrong type",
-            Category::Eof => "the JSON ends too early",
+            Category::Eof => "the JSON ends unexpectedly",
             Category::Syntax | Category::Io => "no JSON",
         };
         write!(f, "{what}, at byte {}", self.column)

@@ -19,7 +19,7 @@ use trunkline_configuration::model::{self, Callout, Credentials, Secret};
 use trunkline_protocols::protocol::connect::ConnectOptions;
 
 pub(super) const CALLOUT_CHANGED: Refusal =
-    Refusal::Credentials("The auth callout has changed during the login");
+    Refusal::Credentials("The auth callout changed during the login");
 
 /// Identifies the callout service that authenticates a client.
 #[derive(Clone, Debug)]

@@ -144,7 +144,7 @@ pub enum Refusal {
 impl Refusal {
     /// The rejection of an OpenID Connect token.
     pub fn of_oidc(fault: LoginFailure, why: &str) -> Refusal {
-        Refusal::Forbidden(fault, format!("OIDC token refused: {why}"))
+        Refusal::Forbidden(fault, format!("OIDC token rejected: {why}"))
     }
 
     pub fn fault(&self) -> LoginFailure {
@@ -171,7 +171,7 @@ impl fmt::Display for Refusal {
 
 /// Returned when a user's identity cannot be determined from the configuration alone.
 pub(super) const DELEGATED: Refusal =
-    Refusal::Credentials("an auth callout decides about this user: ask the running server");
+    Refusal::Credentials("an auth callout authorizes this user: ask the running server");
 
 /// A rejection without a log line. nats-server logs nothing for most rejections.
 const SILENT: Verdict = Verdict::Refused(Refusal::Credentials(""));
@@ -313,7 +313,7 @@ impl Directory {
         {
             Err(Refusal::Forbidden(
                 LoginFailure::Restricted,
-                "OIDC token refused: a configured user has its name; set name_prefix".to_owned(),
+                "OIDC token rejected: a configured user has its name; set name_prefix".to_owned(),
             ))
         } else {
             Ok(self.guard(identity))

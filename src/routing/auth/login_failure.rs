@@ -27,7 +27,7 @@ pub mod account_errors {
     /// The URL and the error follow.
     pub const NOT_FETCHED: &str = "could not fetch";
     pub const TIMED_OUT: &str = "fetching jwt timed out";
-    pub const TOO_MANY: &str = "too many logins wait for their accounts";
+    pub const TOO_MANY: &str = "too many logins are waiting for account lookups";
 }
 
 impl LoginFailure {
@@ -43,7 +43,8 @@ impl LoginFailure {
             Self::RevokedToken => ("credentials_revoked", "the token of the user is revoked"),
             Self::Restricted => (
                 "login_restricted",
-                "the user may not connect in this way, from there or at this time",
+                "the user may not connect with this connection type, from this address or at this \
+                 time",
             ),
             Self::UnknownAccount => (
                 "unknown_account",
@@ -52,25 +53,28 @@ impl LoginFailure {
             Self::ExpiredAccount => ("account_expired", "the token of the account has expired"),
             Self::ResolverUnavailable => (
                 "resolver_unavailable",
-                "the account resolver does not answer",
+                "the account resolver is not responding",
             ),
             Self::CalloutUnavailable => (
                 "callout_unavailable",
-                "the auth callout service does not answer",
+                "the auth callout service is not responding",
             ),
             Self::CalloutDenied => (
                 "callout_denied",
-                "the auth callout service has refused the login",
+                "the auth callout service rejected the login",
             ),
             Self::CalloutInvalid => (
                 "callout_invalid",
-                "the answer of the auth callout service is not valid",
+                "the auth callout service's response is invalid",
             ),
             Self::ProviderUnavailable => (
                 "oidc_unavailable",
                 "the keys of the OIDC provider cannot be fetched",
             ),
-            Self::Overloaded => ("logins_overloaded", "too many logins wait for their checks"),
+            Self::Overloaded => (
+                "logins_overloaded",
+                "too many logins are waiting for verification",
+            ),
         }
     }
 

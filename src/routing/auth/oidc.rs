@@ -91,14 +91,14 @@ impl OidcRules {
             ));
         }
         if !claims["nbf"].is_null() && !claims["nbf"].is_number() {
-            return Err(refused("its claim \"nbf\" is no number"));
+            return Err(refused("its claim \"nbf\" is not a number"));
         }
         // A logout token has the same issuer and audience (RFC 8725 §3.12).
         if claims["events"].is_object() {
-            return Err(refused("it tells of an event, such as a logout"));
+            return Err(refused("it is an event token, such as a logout token"));
         }
         let rule = issuer.rules.iter().find(|rule| fits(rule, claims));
-        let rule = rule.ok_or_else(|| refused("no rule fits its claims"))?;
+        let rule = rule.ok_or_else(|| refused("no rule matches its claims"))?;
         let ways = rule.connection_types.as_ref();
         if ways.is_some_and(|ways| !ways.contains(&claim.connection_type)) {
             return Err(refused("its rule does not allow this connection type"));
@@ -106,7 +106,7 @@ impl OidcRules {
         let value = |path: &str| {
             let text = at(claims, path).and_then(text_of);
             text.filter(|text| (1..=VALUE_BYTES_MAX).contains(&text.len()))
-                .ok_or_else(|| format!("its claim {path:?} is missing, too long, or no text"))
+                .ok_or_else(|| format!("its claim {path:?} is missing, too long, or not a string"))
         };
         let name = value(&issuer.name_claim).map_err(|why| refused(&why))?;
         let name = format!("{}{name}", issuer.name_prefix);

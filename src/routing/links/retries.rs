@@ -134,7 +134,7 @@ impl Retries {
             self.pause = Duration::ZERO;
         }
         let why = if was_silent {
-            "the other server has stopped answering"
+            "the other server has stopped responding"
         } else {
             "the connection was closed"
         };

@@ -203,7 +203,7 @@ fn a_server_that_has_left_is_known_with_its_route_until_it_is_back() {
     );
     fail_until(&mut server, Duration::from_secs(1));
     let status = server.status();
-    assert_eq!(status.departures[0].reason, "it has stopped answering");
+    assert_eq!(status.departures[0].reason, "it has stopped responding");
     let fault = &status.route_faults[0];
     assert_eq!(
         (&*fault.reason, fault.departed.as_deref()),

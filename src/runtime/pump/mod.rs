@@ -453,8 +453,7 @@ impl Pump {
         {
             self.refusal_told_at = Some(now);
             let why = io::Error::from(why);
-            let text =
-                format!("The kernel has no memory for more I/O now, and is asked again: {why}");
+            let text = format!("The kernel is temporarily out of memory for I/O, retrying: {why}");
             self.io.log.push(Record::new(Level::Warn, text));
         }
     }

@@ -142,7 +142,8 @@ impl ShardIo {
             .is_err()
         {
             self.shard.batch_finished(id, batch);
-            self.shard.note(id, Level::Error, "TLS keys are worn out");
+            self.shard
+                .note(id, Level::Error, "TLS keys have reached their usage limit");
             return self.shard.hang_up(id, CloseReason::WriteError);
         }
         batch.forget_tails();

@@ -63,7 +63,7 @@ impl Header {
             .strip_suffix("+jwt")?;
         (!matches!(name, "at" | "id_token")).then(|| {
             format!(
-                "its type {:?} is no access or ID token",
+                "its type {:?} is not an access or ID token",
                 format!("{kind:.32}")
             )
         })

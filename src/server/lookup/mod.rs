@@ -204,7 +204,7 @@ impl Lookup {
             .map_err(unanswered)?;
         request.take_turn().await;
         if claimant.strong_count() == 0 {
-            return Err(unanswered("The client has gone"));
+            return Err(unanswered("The client has disconnected"));
         }
         let invalid = |why| Refusal::Token(LoginFailure::CalloutInvalid, why);
         let service = delegation

@@ -142,7 +142,7 @@ impl Providers {
         let refused = |why: &str| Refusal::of_oidc(LoginFailure::InvalidToken, why);
         verdict.map_err(|invalid| match (invalid, known.fault) {
             (Invalid::Other(why), _) => refused(&why),
-            (Invalid::UnknownKey, None) => refused("no key of its issuer has signed it"),
+            (Invalid::UnknownKey, None) => refused("it is not signed by any of its issuer's keys"),
             (Invalid::UnknownKey, Some(fault)) => {
                 let why = format!("its key is unknown, and {fault}");
                 if fault.starts_with(NOT_FETCHED) {
@@ -233,9 +233,9 @@ fn stalled(provider: &OidcProvider) -> String {
         .map(|path| path.display().to_string())
         .collect();
     if names.is_empty() {
-        "the files of the system's authorities do not answer".to_owned()
+        "reading the system's CA files timed out".to_owned()
     } else {
-        format!("{} does not answer", names.join(" or "))
+        format!("{} is not responding", names.join(" or "))
     }
 }
 
@@ -262,7 +262,7 @@ fn discover(provider: &OidcProvider) -> Result<String, String> {
         issuer.trim_end_matches('/')
     );
     let document = serde_json::from_slice::<serde_json::Value>(&get(provider, &url)?);
-    let document = document.map_err(|why| format!("{url:?} has no JSON: {why}"))?;
+    let document = document.map_err(|why| format!("{url:?} did not return JSON: {why}"))?;
     let is_safe = |keys: &&str| {
         is_safe_for_keys(keys) && (keys.starts_with("https:") || issuer.starts_with("http:"))
     };

@@ -81,7 +81,7 @@ impl Requesters {
         let requester = known.unwrap_or_else(|| self.connect(account));
         if requester.waiting.borrow().len() >= WAITING_MAX {
             return Err(format!(
-                "{WAITING_MAX} requests of the server wait for this service"
+                "{WAITING_MAX} server requests are already waiting for this service"
             ));
         }
         let reply = format!("{}.{}", requester.inbox, self.secrets.borrow_mut().name());

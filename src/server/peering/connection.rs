@@ -365,7 +365,7 @@ impl From<io::Error> for Broken {
 impl std::fmt::Display for Broken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Broken::Closed => "the other server has closed the connection",
+            Broken::Closed => "the other server closed the connection",
             Broken::Unexpected => "Unknown Protocol Operation",
             Broken::Refused(text)
             | Broken::Unwanted(text)

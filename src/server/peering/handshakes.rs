@@ -61,7 +61,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
             if let Err(broken) = replica_link::hand_over(&shared, connection, *agreed) {
                 shared.log(
                     Level::Debug,
-                    format!("{address} - Replica link refused: {broken}"),
+                    format!("{address} - Replica link rejected: {broken}"),
                 );
                 // A replica link races with the route to its server, and is dialled again if it
                 // loses.
@@ -235,7 +235,7 @@ async fn join(
     let port = info.port_kind();
     if port != PortKind::Route {
         return Err(DialFailure::Refused(format!(
-            "this is no route port, but {port}"
+            "this is not a route port, but {port}"
         )));
     }
     let greeted = shared.change(|membership, now| membership.greeted(dial.id, &info, now));

@@ -81,7 +81,7 @@ async fn join(
     dial.has_connected = true;
     let (greeting, certificate) = greet(shared, dial, tls.hub, &mut connection).await?;
     let login = log_in(shared, dial, signer, &mut connection, greeting, round_trip);
-    let late = |_| Broken::Failed("the login has got no answer in time".to_owned());
+    let late = |_| Broken::Failed("timed out waiting for the login response".to_owned());
     let mut met = timeout(HANDSHAKE_WITHIN, login).await.map_err(late)??;
     met.credentials.certificate = certificate;
     Ok((connection, met))

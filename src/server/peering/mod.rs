@@ -383,10 +383,7 @@ impl Shared {
                 "link_authentication",
                 "the credentials of a route or gateway are wrong",
             ),
-            _ => (
-                "link_handshake",
-                "the handshake of a route or gateway has failed",
-            ),
+            _ => ("link_handshake", "a route or gateway handshake failed"),
         };
         let reason = Reason::new(Outcome::RefusedConnection, name).expected_if(is_expected);
         let mut failure = Failure::new(reason, text).with_detail(why);

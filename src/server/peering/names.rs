@@ -65,7 +65,7 @@ impl Names {
         if all.get(host).is_some_and(|one| one.same_channel(&look_up)) {
             all.remove(host);
         }
-        answer.ok_or("the look-up has failed")?.0
+        answer.ok_or("the lookup failed")?.0
     }
 
     fn join_or_begin(&self, host: &str, clock: Clock) -> Result<LookUp, String> {
@@ -81,7 +81,7 @@ impl Names {
             return Ok(look_up.clone());
         }
         if all.values().filter(|one| one.borrow().is_none()).count() >= THREADS_MAX {
-            return Err(format!("{THREADS_MAX} other names have no answer yet"));
+            return Err(format!("{THREADS_MAX} other lookups are still pending"));
         }
         let (sender, look_up) = watch::channel(None);
         let name = host.to_owned();
@@ -103,7 +103,7 @@ fn ask_system(name: &str) -> Found {
     };
     let all = getaddrinfo(Some(name), None, Some(hints)).map_err(|error| match error.kind() {
         LookupErrorKind::NoName | LookupErrorKind::NoData => "no such host".to_owned(),
-        LookupErrorKind::Again => "the name server has failed or has not answered".to_owned(),
+        LookupErrorKind::Again => "the name server failed or did not respond".to_owned(),
         _ => std::io::Error::from(error).to_string(),
     })?;
     Ok(all.flatten().map(|one| one.sockaddr).collect())

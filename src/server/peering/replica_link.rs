@@ -66,7 +66,7 @@ async fn join(shared: &Shared, dial: &ReplicaDial) -> Result<(Connection, Agreed
         let info = connection.expect_info().await?;
         // Never send the route's password to a different server.
         if info.port_kind() != PortKind::Route || info.server_id != dial.server_id {
-            return Err(Broken::Failed("another server has answered".to_owned()));
+            return Err(Broken::Failed("a different server responded".to_owned()));
         }
         let request = RouteInfo {
             trunkline_replica_link: Some(dial.shards),

@@ -141,7 +141,7 @@ impl Broker<'_> {
         self.follow_peers()?;
         let cluster = self.running.settings.options.cluster.as_ref();
         if cluster.is_some_and(|own| own.awaits_sync) && !self.await_sync() {
-            let text = "Clients are accepted before all routes have brought their subscriptions";
+            let text = "Accepting clients before all routes have sent their subscriptions";
             self.log(Level::Warn, text);
         }
         Ok(())

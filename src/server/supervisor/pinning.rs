@@ -24,7 +24,7 @@ use trunkline_os::machine::usage;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What `/varz` reports while the shards are not pinned.
-pub(super) const CROWDED: &str = "Other programs keep the shards waiting for their cores";
+pub(super) const CROWDED: &str = "Other processes are competing with the shards for their cores";
 
 /// Pins and unpins the shards' threads.
 #[derive(Debug)]

@@ -62,7 +62,7 @@ fn random() -> Result<[u8; 32], String> {
     // A request this small is either filled completely or fails.
     match getrandom(&mut random, GetRandomFlags::empty()) {
         Ok(len) if len == random.len() => Ok(random),
-        Ok(_) => Err("The kernel gave too few random bytes".to_owned()),
-        Err(error) => Err(format!("The kernel gave no random bytes: {error}")),
+        Ok(_) => Err("The kernel returned too few random bytes".to_owned()),
+        Err(error) => Err(format!("The kernel returned no random bytes: {error}")),
     }
 }

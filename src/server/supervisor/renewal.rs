@@ -59,11 +59,11 @@ impl Broker<'_> {
                 }
                 FileEvent::Stalled => say(
                     Level::Warn,
-                    format!("Certificate files do not answer, {OLD_ONES_STAY}: {files}"),
+                    format!("Reading certificate files timed out, {OLD_ONES_STAY}: {files}"),
                 ),
                 FileEvent::Recovered => say(
                     Level::Info,
-                    format!("Certificate files answer again: {files}"),
+                    format!("Certificate files are readable again: {files}"),
                 ),
                 FileEvent::NoThread(why) => say(
                     Level::Error,

@@ -89,7 +89,7 @@ impl<'a> ServiceManager<'a> {
 
     /// Reports that a reload was rejected, and that the old configuration stays in effect.
     pub(super) fn reload_refused(&self) {
-        let status = "Running; the last reload was refused, see the log";
+        let status = "Running; the last reload was rejected, see the log";
         self.report(&[NotifyState::Ready, NotifyState::Status(status)]);
     }
 
@@ -101,7 +101,7 @@ impl<'a> ServiceManager<'a> {
     pub(super) fn lame_duck(&self, duration: Duration) {
         self.report(&[
             NotifyState::Stopping,
-            NotifyState::Status("Lame duck mode: clients are sent away"),
+            NotifyState::Status("Lame duck mode: disconnecting clients"),
             NotifyState::Custom(&extension(duration.saturating_add(LAME_DUCK_GRACE))),
         ]);
     }

@@ -428,7 +428,7 @@ impl<'a> Broker<'a> {
                         | Report::Stopped(_),
                     )),
                 ) => self.kept.push_back(early),
-                Err(_) => return Err("All shards have ended".to_owned()),
+                Err(_) => return Err("All shards have exited".to_owned()),
             }
         }
         ready.sort_cold_by_key(|(shard, _)| shard.0);

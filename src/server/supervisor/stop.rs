@@ -61,7 +61,7 @@ impl Broker<'_> {
         if !self.wait_for_shards() {
             self.log(Level::Warn, "Not all connections could be closed in time");
         } else if !self.wait_for_last_sync() {
-            let text = "Not all files of streams are synced: a power cut may lose their data";
+            let text = "Not all files of streams are synced: a power failure may lose their data";
             self.log(Level::Warn, text);
         }
         if let Some(file) = self.ports_file.take()

@@ -60,7 +60,7 @@ pub(super) fn memory_records(options: &Options) -> Vec<Record> {
     let available = memory::available();
     let too_high = (options.memory_limit.is_some() && budget.bytes > available.bytes).then(|| {
         let available = available.described();
-        format!("memory_limit is more than the process may have: {available}")
+        format!("memory_limit exceeds the memory available to the process: {available}")
     });
     let limit = Record::new(Level::Info, format!("Memory limit: {}", budget.described()));
     let warnings = too_high.into_iter().chain(options.memory_warning());

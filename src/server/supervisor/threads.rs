@@ -86,7 +86,8 @@ pub(super) fn spawn(
         let what = what.to_owned();
         move |error: std::io::Error| format!("{what}: {error}")
     };
-    let (bells, mailboxes) = Doorbells::new(count).map_err(failed("Could not make doorbells"))?;
+    let (bells, mailboxes) =
+        Doorbells::new(count).map_err(failed("Could not create the shards' eventfds"))?;
     let ticker = tick(sender.clone()).map_err(failed("Could not start a thread"))?;
     let reporting = sender.clone();
     let reports = Reports::new(move |report| {

@@ -89,10 +89,10 @@ impl EnvelopeWriter {
     /// Counts a request that was rejected with the error `detail`.
     pub(super) fn count_refusal(&self, refusal: SystemRejection, detail: &str) {
         let (name, text) = match refusal {
-            SystemRejection::Failed => ("system_failed", "an order to $SYS has failed"),
-            SystemRejection::NoData => ("system_no_data", "a request to $SYS has found nothing"),
+            SystemRejection::Failed => ("system_failed", "a command to $SYS failed"),
+            SystemRejection::NoData => ("system_no_data", "a request to $SYS found nothing"),
             SystemRejection::BadRequest => ("system_bad_request", "a request to $SYS is not valid"),
-            SystemRejection::Busy => ("system_busy", "too many requests to $SYS wait"),
+            SystemRejection::Busy => ("system_busy", "too many requests to $SYS are pending"),
             SystemRejection::AccountUpdate => (
                 "account_update",
                 "an account JWT cannot be updated or deleted",

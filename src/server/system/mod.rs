@@ -281,7 +281,7 @@ impl SystemService {
                         return;
                     }
                     let text =
-                        format!("The system services connect again, after an error: {error}");
+                        format!("The system services are reconnecting after an error: {error}");
                     self.handler.log_error(&text);
                 }
             }
@@ -517,7 +517,7 @@ impl SystemService {
         }
         self.refusals_logged_at = now;
         let count = std::mem::take(&mut self.refusals);
-        let text = format!("{count} requests refused: too many wait for an answer");
+        let text = format!("{count} requests rejected: too many are waiting for a response");
         self.handler.log_error(&text);
     }
 

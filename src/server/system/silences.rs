@@ -65,7 +65,7 @@ async fn apply_silence(
         .borrow_mut()
         .order(&order, context.unix_seconds())?;
     let text = format!(
-        "Connection {} of account {account:?} has changed the silence of the trouble {:?}",
+        "Connection {} of account {account:?} changed the silence of the alert {:?}",
         requester.id,
         trunkline_base::failures::kept(order.key()),
     );
@@ -87,14 +87,14 @@ async fn check_may_silence(
 ) -> Result<(), String> {
     // The permissions of a user who came through an import apply to a different account.
     if order.account != account || requester.account != account || order.stream.is_empty() {
-        return Err("only a user of the system account may silence this trouble".to_owned());
+        return Err("only a user of the system account may silence this alert".to_owned());
     }
 
     let operation = Operation::new(&format!("$JS.API.STREAM.DELETE.{}", order.stream), "", "")?;
     let explain = |client| Command::Explain(client, operation.clone());
     match context.run_for(ClientNumber(requester.id), explain).await? {
         Outcome::Explained(explanation) if explanation.allowed => Ok(()),
-        _ => Err("only a user who may delete the stream may silence its troubles".to_owned()),
+        _ => Err("only a user who may delete the stream may silence its alerts".to_owned()),
     }
 }
 
@@ -111,7 +111,7 @@ pub(super) fn load(context: &MonitorContext) {
     };
     match line.and_then(|line| Ok(serde_json::from_str::<Vec<Silence>>(&line)?)) {
         Ok(all) => _ = merge(context, all),
-        Err(error) => warn(context, "cannot be read, so they show again", &error),
+        Err(error) => warn(context, "cannot be read, so they are shown again", &error),
     }
 }
 
@@ -148,7 +148,7 @@ pub(super) async fn save(context: Rc<MonitorContext>) -> bool {
 }
 
 fn warn(context: &MonitorContext, what: &str, error: &std::io::Error) {
-    let text = format!("The silenced troubles {what}: {error}");
+    let text = format!("The silenced alerts {what}: {error}");
     context
         .server_state()
         .logger

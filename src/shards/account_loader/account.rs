@@ -188,7 +188,7 @@ impl AccountBuilder<'_> {
             let added = if subjects::is_pattern(&claimed.subject) {
                 self.crossings.add_export(self.accounts, self.id, export)
             } else {
-                Err(format!("{} is no subject", shown(&claimed.subject)))
+                Err(format!("invalid subject {}", shown(&claimed.subject)))
             };
             if let Err(why) = added {
                 self.omit("export", &why);

@@ -154,14 +154,17 @@ fn grant_for<'a>(
 fn condition(verdict: &Result<(), Stop>, call: Option<&Call<'_>>) -> Option<&'static str> {
     match verdict {
         Err(Stop::Ask(Topic::StreamOf(_))) => {
-            Some("that holds if a stream that the user may write to has this subject")
+            Some("this applies if a stream that the user may write to has this subject")
         }
-        Err(Stop::Ask(Topic::Stream(_))) => Some("that holds if the stream has no other subjects"),
-        Err(Stop::Ask(Topic::Consumer(..))) => {
-            Some("that holds if the grant covers the consumer's filters, and no other user owns it")
+        Err(Stop::Ask(Topic::Stream(_))) => {
+            Some("this applies if the stream has no other subjects")
         }
+        Err(Stop::Ask(Topic::Consumer(..))) => Some(
+            "this applies if the grant covers the consumer's filters, and no other user owns \
+                  it",
+        ),
         Err(Stop::Ask(Topic::List(..))) => Some("the list has only what the user may use"),
         _ => (call.filter(|call| depends_on_body(call.kind)))
-            .map(|_| "the body of the request is checked too, and a refusal says why"),
+            .map(|_| "the body of the request is checked too, and a rejection gives the reason"),
     }
 }

@@ -139,10 +139,10 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
         C::SessionUnavailable => ("mqtt_session_unavailable", false),
     };
     let text = match reason {
-        C::ConnectionThrottled => "too many TLS handshakes in a second".to_owned(),
-        C::Reconfigured | C::RouteRemoved => "a reload has changed the user or the link".to_owned(),
+        C::ConnectionThrottled => "too many TLS handshakes per second".to_owned(),
+        C::Reconfigured | C::RouteRemoved => "a reload changed the user or the link".to_owned(),
         C::TlsHandshakeFailure => "the certificate is revoked, or no longer pinned".to_owned(),
-        C::SignerGone => "the account has removed the key that has signed the user".to_owned(),
+        C::SignerGone => "the account removed the key that signed the user".to_owned(),
         _ => reason.to_string().to_lowercase(),
     };
     let wider = if reason == C::SignerGone {

@@ -68,7 +68,7 @@ impl SlowConsumer {
         let bytes = self.pending_bytes;
         let what = match &self.backlog_sample {
             Some(sample) => sample.to_string(),
-            None => "all of them on the way".to_owned(),
+            None => "all of them in flight".to_owned(),
         };
         format!("Did not keep up in account {account}: {bytes} bytes waiting, {what}")
     }

@@ -95,7 +95,8 @@ impl Sessions {
             let is_client = self.slots.client_in(slot).is_some();
             let text = match self.router.outboxes.pending(slot) {
                 pending if is_client && pending <= max => format!(
-                    "Slow Consumer Detected: memory_limit has no room for {pending} pending bytes"
+                    "Slow Consumer Detected: memory_limit leaves no space for {pending} pending \
+                     bytes"
                 ),
                 _ => format!("Slow Consumer Detected: MaxPending of {max} Exceeded"),
             };
@@ -117,7 +118,8 @@ impl Sessions {
             .client_in(slot)
             .filter(|_| shelved.dropped > 0 && is_first)
         {
-            let line = client.line("Does not keep up, and loses messages by its policy");
+            let line =
+                client.line("Not keeping up, so its slow consumer policy is dropping messages");
             self.log.add(Level::Warn, line);
         }
     }

@@ -314,7 +314,7 @@ fn errors_say_why_there_is_no_answer() {
     let page = serve(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello");
     let error = failure(&[&page.to_string(), "-o", "-"]);
     assert!(
-        error.contains("/connz is not a page of a NATS server"),
+        error.contains("/connz is not a NATS monitoring response"),
         "{error}"
     );
     let missing = serve(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
@@ -484,7 +484,7 @@ fn top_finds_a_server_that_comes_back() {
         .stop("KILL", terminal::TEST_TIMEOUT)
         .expect("it ends");
     terminal.shows("an error beside the last figures", |text| {
-        text.contains("No answer from http://") && text.contains("Connections: 0")
+        text.contains("No response from http://") && text.contains("Connections: 0")
     });
     let again = launch
         .flags(["-m", &port])
@@ -492,7 +492,7 @@ fn top_finds_a_server_that_comes_back() {
         .expect("the server starts");
     let _ann = client(&again, "ann", 0);
     terminal.shows("the new server", |text| {
-        text.contains("Connections: 1") && !text.contains("No answer")
+        text.contains("Connections: 1") && !text.contains("No response")
     });
     terminal.press("q");
     assert_eq!(terminal.exit_status().code(), Some(0));

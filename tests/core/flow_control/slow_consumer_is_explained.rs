@@ -93,7 +93,7 @@ fn a_single_large_message_is_logged(shards: u32) {
     let [_, told] = fill(&server, &round);
     let named = "100% on subject \"large\", subscription \"large\" with SID 1";
     assert!(
-        told.ends_with(named) || told.ends_with("all of them on the way"),
+        told.ends_with(named) || told.ends_with("all of them in flight"),
         "{told}"
     );
 }

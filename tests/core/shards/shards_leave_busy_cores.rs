@@ -31,7 +31,7 @@ fn a_shard_leaves_a_busy_core() {
         .expect("the server replies")
         .json();
     let why = varz["unpinned"].as_str().expect("the reason");
-    assert!(why.starts_with("Other programs"), "{why}");
+    assert!(why.starts_with("Other processes"), "{why}");
 }
 
 #[test]

@@ -287,7 +287,7 @@ fn a_faulty_list_is_refused_and_the_old_one_stays() {
     .concat();
     for (list, error) in [
         (&mixed[..], "has a section \"PKCS7\""),
-        (&foreign[..], "is not signed by an authority in"),
+        (&foreign[..], "is not signed by a CA in"),
         (&text[..text.len() / 2], "is not in PEM format"),
         (&der[..der.len() / 2], "cannot be read"),
         (&text[..0], "has no revocation list in it"),

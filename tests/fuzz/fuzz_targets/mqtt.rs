@@ -27,7 +27,7 @@ const STRICTER: [&str; 8] = [
     "the flags of the will are invalid",
     "a topic filter is empty",
     "the response topic is empty, or has a wildcard",
-    "a text is not UTF-8, or has a null character",
+    "a string is not UTF-8, or has a null character",
     "the client id is not UTF-8, or has a null character",
     "the options of a subscription are invalid",
 ];

@@ -140,7 +140,7 @@ fn a_store_under_another_name_is_not_taken_for_an_empty_directory() {
     let launch = Launch::trunkline(1).flags(["-js", "-sd", &volume.to_string_lossy()]);
     let refusal = launch.start().expect_err("the start fails");
     assert!(
-        refusal.contains("has the files of a store itself"),
+        refusal.contains("directly contains the files of a store"),
         "{refusal}"
     );
     assert!(!volume.join("jetstream").exists());

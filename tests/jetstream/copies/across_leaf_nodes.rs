@@ -51,7 +51,7 @@ fn copy_a_slow_message(brands: [Brand; 2]) {
         await_count(&mut copy, "M", 2);
         assert!(link.bytes() < 1_000_000, "{} bytes", link.bytes());
         assert_eq!(link.connections(), 1);
-        assert!(!leaf.log().contains("copies nothing"));
+        assert!(!leaf.log().contains("cannot copy from"));
     });
 }
 
@@ -217,7 +217,7 @@ fn a_dead_letter_that_outgrows_the_link_is_reported() {
     let jobs = worker.fetch("JOBS", "C", 2, Duration::from_secs(20));
     worker.send(&jobs[0].reply, "", &[], b"+TERM");
     worker.ack(&jobs[1], "+TERM");
-    leaf.await_log("the letter of message 1 has");
+    leaf.await_log("the dead letter for message 1 has");
     eventually("it is a trouble", || {
         let page = http::get(leaf.server().monitor(), "/metrics");
         let page = page.expect("the monitor answers").text();

@@ -196,7 +196,7 @@ fn a_mirror_waits_for_its_origin_and_says_so() {
         it["mirror"]["error"]["err_code"] == 10059
     });
     assert_eq!(info["mirror"]["active"], -1);
-    let line = r#"stream "M" of account "$G" copies nothing from "O": "stream not found""#;
+    let line = r#"stream "M" of account "$G" cannot copy from "O": "stream not found""#;
     assert!(wait_until(PATIENCE, || server
         .server()
         .log()

@@ -129,9 +129,9 @@ fn expensive_a_store_gets_a_key_and_then_another_and_opens_with_no_other() {
     opens("key: one");
     assert!(!has_text(store, "plain text"));
     refuses("", "no key is configured");
-    refuses("key: two", "another key");
+    refuses("key: two", "a different key");
     opens("key: two\nprev_key: one\ncipher: aes");
-    refuses("key: one", "another key");
+    refuses("key: one", "a different key");
     fs::write(store.join("jetstream/%key"), "damaged").expect("a file");
     opens("key: two");
     for name in ["%key", "%key.copy"] {

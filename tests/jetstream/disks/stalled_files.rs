@@ -54,7 +54,8 @@ fn stalled_certificates_hold_up_no_other_block() {
             certificates.block("watch_files: true, timeout: 20")
         ));
         is_stalled.store(true, SeqCst);
-        let warning = format!("Certificate files do not answer, the old ones stay in use: {own}");
+        let warning =
+            format!("Reading certificate files timed out, the old ones stay in use: {own}");
         expect_log(&server, &warning);
 
         certificates.issue_server("server", "localhost");
@@ -71,7 +72,10 @@ fn stalled_certificates_hold_up_no_other_block() {
 
         certificates.issue_server(&far, "localhost");
         is_stalled.store(false, SeqCst);
-        expect_log(&server, &format!("Certificate files answer again: {own}"));
+        expect_log(
+            &server,
+            &format!("Certificate files are readable again: {own}"),
+        );
         expect_log(&server, &format!("Reloaded certificate files: {own}"));
     });
 }

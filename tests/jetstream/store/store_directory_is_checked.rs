@@ -41,7 +41,7 @@ fn a_directory_is_for_one_server() {
     let first = launch(1, &store).start().expect("the server starts");
     let refused = refusal(launch(1, &store));
     assert!(
-        refused.contains("Another server uses the store directory"),
+        refused.contains("Another server is using the store directory"),
         "{refused}"
     );
     drop(first);

@@ -72,7 +72,7 @@ fn two_remotes_to_one_cluster_bring_each_message_once() {
         let [one, other] = hubs.each_ref().map(|hub| hub.url(Port::Leaf, ""));
         let config = format!("leafnodes {{ remotes: [{{ url: {one:?} }}, {{ url: {other:?} }}] }}");
         let leaf = Node::start(Trunkline(2), "leaf", &config);
-        leaf.await_log("Another remote leads");
+        leaf.await_log("Another remote already connects");
         check_all_reach_all(&[&hubs[0], &hubs[1], &leaf]);
     });
 }

@@ -173,7 +173,7 @@ fn interest_above_max_interest_is_ignored_until_there_is_room() {
             .collect::<String>(),
     );
     assert_eq!(subscriptions(&mesh), 4096);
-    assert!(mesh.servers[0].logs_within("more than max_interest allows", LONG));
+    assert!(mesh.servers[0].logs_within("exceeds max_interest", LONG));
     peer.tell(
         &[
             line("RS-", "$G", 0),

@@ -513,7 +513,7 @@ fn nats_servers_are_replaced_one_by_one_and_no_message_is_lost() {
 fn clients_do_not_wait_for_ever_for_a_route_that_does_not_answer() {
     let config = Config::cluster("accept_clients_after: synced, routes: [\"nats://127.0.0.1:1\"]");
     let server = Trunkline(1).start("s0", config, &[]);
-    assert!(server.logs_within("Clients are accepted before all routes have brought", LONG));
+    assert!(server.logs_within("Accepting clients before all routes have sent", LONG));
     server.join(QUIET);
 }
 

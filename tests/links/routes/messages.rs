@@ -349,10 +349,7 @@ fn a_server_can_keep_clients_waiting_until_it_knows_the_subscriptions_of_its_rou
         let lines = (0..COUNT).map(|sid| format!("PUB many.{sid} 0\r\n\r\n"));
         say(&mut publisher, &lines.rev().collect::<String>());
         // A busy machine may take longer than the server waits.
-        if !mesh.servers[1]
-            .log()
-            .contains("Clients are accepted before")
-        {
+        if !mesh.servers[1].log().contains("Accepting clients before") {
             (0..COUNT).for_each(|_| _ = subscriber.message().expect("a message"));
         }
     }

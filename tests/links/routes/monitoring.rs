@@ -160,7 +160,7 @@ fn health_includes_the_mesh_on_request() {
     );
     let port = mesh.remove(0).route_port().port();
     assert!(poll(|| get("/healthz?mesh=true").json()["error"]
-        == format!("no server answers at localhost:{port}")));
+        == format!("no server responds at localhost:{port}")));
     assert_eq!(
         [get("/healthz?mesh=true").status, get("/healthz").status],
         [503, 200]

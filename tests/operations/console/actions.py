@@ -279,7 +279,7 @@ async def on_a_cluster_that_has_grown(stage):
     await dialog.get_by_role("button", name="Run the plan").click()
 
     async def has_ended():
-        return any("Rebalancing has no further move" in one.log.read_text() for one in brokers)
+        return any("Rebalancing found no further useful move" in one.log.read_text() for one in brokers)
 
     await until("the run ends", has_ended)
     await page.get_by_role("button", name="Rebalance").click()

@@ -86,7 +86,7 @@ async def of_consumers(stage, brokers, places):
 
     page = await logged_in(stage, brokers[0], "shop")
     await shows(
-        page, "billing.* gets no ack for message 42 after", "DEAD.* holds 6 dead letters, the oldest for",
+        page, "billing.* has received no ack for message 42 after", "DEAD.* holds 6 dead letters, the oldest for",
         r"chart of TICKS.* has lost \d+ unfinished messages to the stream's max_age, which is 2s",
     )
 
@@ -190,7 +190,7 @@ async def of_one_name_for_two_servers(stage):
     for broker in [*brokers[:2], twin]:
         page = await stage.page(broker.console)
         await shows(page, f"The name b is used by the servers at {both}")
-        await expect(region(page, "Alerts")).not_to_contain_text(re.compile("has no leader|reaches no server|is refused"))
+        await expect(region(page, "Alerts")).not_to_contain_text(re.compile("has no leader|cannot reach any server|is rejected"))
     await stage.inspect(page, "one-name")
     await page.goto(f"{brokers[0].console}#/topology")
     await expect(region(page, "Servers").get_by_role("row", name="b duplicate name")).to_have_count(2)

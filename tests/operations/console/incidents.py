@@ -125,14 +125,14 @@ async def of_clients(stage):
     await must(client, "STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "GONE"}, "num_replicas": 3})
 
     await shows(
-        page, r"crasher of JOBS.* has given up 126 messages, the last .*its max_deliver is 2",
-        r"SCANS.* has refused \d\d+ publishes .* a second: maximum bytes exceeded \(its max_bytes is 100000\)",
-        r"Server b \(SHOP\) has refused \d+ publishes .*: permissions violation",
-        r"Server c \(SHOP\) has refused \d+ requests .*: no responders",
+        page, r"crasher of JOBS.* has given up on 126 messages, the last .*its max_deliver is 2",
+        r"SCANS.* has rejected \d\d+ publishes .* per second: maximum bytes exceeded \(its max_bytes is 100000\)",
+        r"Server b \(SHOP\) has rejected \d+ publishes .*: permissions violation",
+        r"Server c \(SHOP\) has rejected \d+ requests .*: no responders",
         "typo of JOBS.* has the filter job, which no subject of its stream can match",
         "max_connections of account KIOSK is 100 % used", "COPY.* cannot copy from GONE",
     )
-    await shows(page, r"indexer of EVENTS.* falls behind: .* may reach the stream's max_msgs in \d+m")
+    await shows(page, r"indexer of EVENTS.* is falling behind: .* may reach the stream's max_msgs in \d+m")
     await expect(region(page, "Alerts")).not_to_contain_text(re.compile("salaries|payroll"))
     await inspect_both(stage, page, "incidents")
     assert {"given_up", "refused", "filter_unmatched", "max_connections", "backlog_growing"} <= await kinds_in_metrics(*brokers)
@@ -154,7 +154,7 @@ async def of_clients(stage):
     await expect(page.get_by_role("row", name="max_bytes")).to_contain_text("uploader")
     await inspect_both(stage, page, "failures")
     await go(page, "Streams")
-    for stream, state in [("SCANS", "has refused"), ("JOBS", "crasher has given up")]:
+    for stream, state in [("SCANS", "has rejected"), ("JOBS", "crasher has given up")]:
         await expect(page.get_by_role("row", name=stream)).to_contain_text(state)
 
     await follow(page, "KIOSK", "max_connections")
@@ -258,7 +258,7 @@ async def of_a_disk(stage):
         return "slow_disk" in await kinds_in_metrics(brokers[2])
 
     await until("the stalls are a trouble", has_stalled_often)
-    await shows(page, r"Server c has a disk that stalls: .* the longest \d\.\d s")
+    await shows(page, r"Server c has a stalling disk: .* the longest took \d\.\d s")
     assert re.search(r"slow_disk \(Server c\).*\n.*  Flush of c: .*longest \d{4}\.\dms", shown := await top(brokers[0])), shown
     await follow(page, "stalls", "Server c")
     await expect(region(page, "Servers").get_by_role("row", name="c up").locator("[data-title='Max fsync']")).to_have_text(re.compile(r"^\d[.\d]*\ss$"))
@@ -268,7 +268,7 @@ async def of_a_disk(stage):
     async with disks.frozen(disk):
         for _ in range(300):
             await client.request("log", b"x")
-        await shows(page, r"LOG.* on Server c is not current: it lacks \d+ entries")
+        await shows(page, r"LOG.* on Server c is not current: it is \d+ entries behind")
 
     # A new replica knows that it is behind, and how far it has come.
     await add_stream(client, "FILMS", "films", 100, placement={"tags": ["a"]})

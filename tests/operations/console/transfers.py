@@ -236,7 +236,7 @@ async def as_the_server_reads_them(stage):
         ("Stream FIXED", "can not change storage type"),
         ("Stream QUEUE", 'Retention must be "limits", "interest" or "workqueue", not "WorkQueue".'),
         ("Consumer orphan", "Its stream cannot be created."),
-        ("Stream TYPO", "The server knows no setting max_msg. sources[1].opt_start_seq must be a whole number from 0 on, not -1."),
+        ("Stream TYPO", "The server has no setting max_msg. sources[1].opt_start_seq must be a whole number from 0 on, not -1."),
         ("Stream YOUNG", "max_age is 3.6 µs"),
     ]:
         await expect(row(dialog, title)).to_contain_text(text)
@@ -299,7 +299,7 @@ async def on_a_lenient_server_below_a_path(stage):
         {"name": "HUGE", "metadata": {"noise": noise}},
     ]).encode()
     dialog = await preview(page, content)
-    await expect(row(dialog, "Stream LOOSE")).to_contain_text("The server knows no setting max_msg.")
+    await expect(row(dialog, "Stream LOOSE")).to_contain_text("The server has no setting max_msg.")
     await expect(row(dialog, "Stream HUGE")).to_contain_text("too large for the console")
     await press(dialog, "Import")
     await press(dialog, "Import anyway")

@@ -81,8 +81,8 @@ async def of_streams_and_consumers(stage):
     for consumer, answer in [("shipping", None), ("mailer", b"-NAK 1s"), ("fraud", b"-NAK"), ("search", b"+ACK")]:
         await keep_pulling(client, "ORDERS", consumer, answer)
     await shows(
-        page, "JOBS.* is full, and refuses new messages", "billing.* is paused, with 20 messages left", "archive.* has no client that pulls",
-        "shipping.* has reached max_ack_pending", "mailer.* again and again", "fraud.* cannot store its dead letters",
+        page, "JOBS.* is full, and rejects new messages", "billing.* is paused, with 20 messages left", "archive.* has no active pull request",
+        "shipping.* has reached max_ack_pending", "mailer.* keeps redelivering", "fraud.* cannot store its dead letters",
         "memory store of east-1 is 91 % used", "memory storage of account SHOP is 96 % used", "^8 alerts",
     )
     await expect(page.get_by_role("status").first).to_have_text("8 alerts")
@@ -191,7 +191,7 @@ async def of_a_cluster(stage):
     await shows(page, r"Server c is missing, with \d+ streams offline: its routes were closed", "^1 alert(?!s)")
     await expect(trouble(page, "Server c is missing").locator(".started time")).to_be_visible()
     await trouble(page, "Server c is missing").get_by_role("button", name="Related alerts").click()
-    await shows(page, r"Stream S\d\d is offline: its servers are down \(c\)", "MAIN lacks its replica on c", f"route to {addresses[2]} reaches no server: .*refused")
+    await shows(page, r"Stream S\d\d is offline: its servers are down \(c\)", "MAIN is missing its replica on c", f"route to {addresses[2]} cannot reach any server: .*refused")
     await stage.inspect(page, "missing-server")
     await go(page, "Streams")
     await expect(page.locator("main")).to_contain_text("1 to 50 of 61")
@@ -202,7 +202,7 @@ async def of_a_cluster(stage):
     await inspect_both(stage, page, "topology")
     await page.goto(f"{a.console}#/stream?acc=%24G&stream=MAIN")
     await expect(page.get_by_role("row", name="c missing")).to_be_visible()
-    await expect(page.locator("main")).to_contain_text("MAIN lacks its replica on c")
+    await expect(page.locator("main")).to_contain_text("MAIN is missing its replica on c")
     b.kill()
     await go(page, "Overview")
     await shows(page, "The cluster has no leader", "Server b is missing")

@@ -143,7 +143,7 @@ fn slow_consumers_are_closed_before_they_take_all_memory() {
         publisher.publish("news", &[b'x'; 2000]);
     }
     publisher.sync().expect("the server answers");
-    assert!(server.logs_within("memory_limit has no room", TEST_TIMEOUT));
+    assert!(server.logs_within("memory_limit leaves no space", TEST_TIMEOUT));
     assert!(peak_bytes(&server) < 256 * MIB, "{}", peak_bytes(&server));
 }
 

@@ -217,7 +217,10 @@ fn unix_socket_group_needs_chown_only_for_another_group() {
     let mut server = start(own, Answer::Kill).expect("the server starts");
     server.stop("INT", TEST_TIMEOUT).expect("the server ends");
     let refusal = start(own + 1, Answer::Error(libc::EPERM)).expect_err("a refusal");
-    let wanted = format!("cannot give the file to unix_socket_group {}: ", own + 1);
+    let wanted = format!(
+        "cannot change the file's group to unix_socket_group {}: ",
+        own + 1
+    );
     assert!(refusal.contains(&wanted), "{refusal}");
     assert!(refusal.contains("under systemd, add"), "{refusal}");
     assert!(!socket.exists());

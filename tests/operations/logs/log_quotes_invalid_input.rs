@@ -80,7 +80,7 @@ const APART: [(&str, &[u8], &str); 11] = [
     (
         "",
         b"CONNECT {\"user\":\"a\",\"pass\":\"hunter2\"\r\n",
-        "invalid CONNECT: the JSON ends too early, at byte 28",
+        "invalid CONNECT: the JSON ends unexpectedly, at byte 28",
     ),
     (
         "",

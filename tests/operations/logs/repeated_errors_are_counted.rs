@@ -37,7 +37,7 @@ fn equal_errors_are_logged_once(shards: u32) {
 fn accounted_for(log: &str, text: &str) -> usize {
     let lines = log.lines().filter(|line| line.contains(text));
     lines
-        .map(|line| match line.strip_suffix(" more within a second)") {
+        .map(|line| match line.strip_suffix(" more within one second)") {
             Some(rest) => {
                 let (_, count) = rest.rsplit_once('(').expect("a number in brackets");
                 count.parse::<usize>().expect("a number")

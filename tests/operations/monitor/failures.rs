@@ -118,8 +118,8 @@ fn expensive_a_consumer_that_refuses_all_pulls_says_so_and_an_abandoned_ephemera
         troubles.iter().any(|it| it["kind"] == "pulls_refused")
     });
     assert_eq!(troubles.len(), 1, "{troubles:?}");
-    let text =
-        "refuses the pulls of its clients, with 1 message left: 409 Message Size Exceeds MaxBytes";
+    let text = "is rejecting its clients' pull requests, with 1 message left: \
+                409 Message Size Exceeds MaxBytes";
     assert_eq!(troubles[0]["text"], text);
 }
 

@@ -225,7 +225,7 @@ fn a_source_tells_of_messages_that_its_origin_has_removed_during_an_outage() {
         "origin_skipped|COPY||has skipped up to 950 messages",
     );
     let log = server.server().log();
-    assert!(log.contains("has skipped the messages 21 to 970"), "{log}");
+    assert!(log.contains("skipped messages 21 to 970"), "{log}");
 }
 
 #[test]
@@ -241,11 +241,11 @@ fn a_stream_that_keeps_none_of_its_messages_says_why() {
     let server = server.server();
     assert_trouble(
         server,
-        "nothing_kept|UNREAD||has not kept 40 of its last 40 messages: its",
+        "nothing_kept|UNREAD||did not store 40 of its last 40 messages: its",
     );
     assert_trouble(
         server,
-        "nothing_kept|SAME||has not kept 39 of its last 40 messages: they",
+        "nothing_kept|SAME||did not store 39 of its last 40 messages: they",
     );
 }
 
@@ -260,7 +260,7 @@ fn one_payment_that_reaches_max_deliver_is_a_trouble() {
 
     assert_trouble(
         server.server(),
-        "given_up|PAY|bank|has given up 1 message, ",
+        "given_up|PAY|bank|has given up on 1 message, ",
     );
 }
 
@@ -295,7 +295,7 @@ fn logins_that_all_fail_are_a_trouble_although_each_user_tries_once() {
         while raw.line().is_ok_and(|line| !line.is_empty()) {}
     }
 
-    assert_trouble(&server, "refused|||has refused 12 connections");
+    assert_trouble(&server, "refused|||has rejected 12 connections");
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn a_refused_reload_is_a_trouble_until_one_succeeds() {
         .config_line("max_payload: 100");
     let server = server.start().expect("the server starts");
     assert!(!server.reload("max_payload: 5x").expect("it answers"));
-    assert_trouble(&server, "reload_refused|||has refused a reload");
+    assert_trouble(&server, "reload_refused|||rejected a reload");
 
     assert!(server.reload("max_payload: 50").expect("it answers"));
     assert!(wait_until(TEST_TIMEOUT, || troubles(&server).is_empty()));

@@ -66,7 +66,7 @@ fn a_silent_callout_service_is_told_from_a_wrong_password() {
     ));
     fail_login(&node, Port::Client, &json!({"user": "ann", "pass": "p"}));
     let silent = row(node.server(), "refused_connection.callout_unavailable");
-    assert_eq!(silent["text"], "the auth callout service does not answer");
+    assert_eq!(silent["text"], "the auth callout service is not responding");
     assert_eq!(rows(node.server()).len(), 1, "a login counts once");
     let metrics = get(node.server().monitor(), "/metrics").expect("the server replies");
     let labels = r#"reason="authentication_failure",expected="false",cause="callout_unavailable""#;

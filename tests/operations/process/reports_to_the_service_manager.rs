@@ -130,7 +130,7 @@ fn reloads_are_reported_with_their_result(shards: u32) {
         assert!(usec.is_some_and(|usec| usec > 0), "{told}");
         let told = manager.hear();
         assert!(told.starts_with("READY=1\n"), "{told}");
-        assert_eq!(told.contains("refused"), !taken, "{told}");
+        assert_eq!(told.contains("rejected"), !taken, "{told}");
     }
 }
 

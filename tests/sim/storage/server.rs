@@ -308,7 +308,7 @@ impl Server {
         self.disks.submit(&mut self.host);
         for line in self.host.log.iter_mut().flat_map(|log| log.drain(..)) {
             let seen = &mut self.disks.seen;
-            seen.count_if(line == "Rebalancing begins", "rebalancings");
+            seen.count_if(line == "Rebalancing started", "rebalancings");
             trace(now, || format!("{}: {line}", self.name));
         }
         true

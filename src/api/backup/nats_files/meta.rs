@@ -42,7 +42,7 @@ pub fn read_stream(
 ) -> Result<PortableStream, String> {
     let (mut config, created): (StreamConfig, _) = read(plain)?;
     if config.name != name || config.storage != Storage::File {
-        return Err("its configuration is that of another stream".to_owned());
+        return Err("its configuration belongs to another stream".to_owned());
     }
 
     if config.num_replicas > 1 {
@@ -72,7 +72,7 @@ pub fn read_consumer(
         .iter()
         .any(|own| !own.is_empty() && *own != name);
     if !config::is_asset_name(name) || is_other {
-        return Err("its configuration is that of another consumer".to_owned());
+        return Err("its configuration belongs to another consumer".to_owned());
     }
     name.clone_into(&mut config.name);
     if config.num_replicas > 1 {

@@ -61,7 +61,7 @@ pub enum LetterFailure {
 impl LetterFailure {
     pub fn text(&self) -> &str {
         match self {
-            LetterFailure::Unanswered => "no stream has acknowledged them",
+            LetterFailure::Unanswered => "no stream acknowledged them",
             LetterFailure::Refused(why) => why,
         }
     }

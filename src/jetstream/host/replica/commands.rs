@@ -232,7 +232,8 @@ impl Replicas {
         }
         if let Some(new) = streams[key].recovered_stream().filter(|_| has_lost_all) {
             new.list_lost_files(stream.reached, context.responder.time);
-            let what = "begins again without messages: its only replica was on this server, and its files are not there";
+            let what =
+                "restarts empty: its only replica was on this server, and its files are missing";
             context.responder.report(stream.name(), what);
         }
         self.missing.remove(&stream.number);
@@ -411,7 +412,7 @@ impl StreamReplica {
             self.update_subscriptions(view, clients);
             let name = view.slot.name.clone();
 
-            let what = "is left out, and its files stay: the catalog of the cluster does not place it here";
+            let what = "is not loaded, and its files are kept: the cluster metadata does not assign it to this server";
             view.context.responder.report(&name, what);
         }
         is_new

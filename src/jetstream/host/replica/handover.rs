@@ -41,7 +41,7 @@ impl StreamReplica {
         {
             member
                 .group
-                .log_debug(successor, format!("{why}, so it chooses a successor"));
+                .log_debug(successor, format!("{why}, so it is choosing a new leader"));
         }
         let now = view.context.responder.time.now;
         if !view.slot.is_serving || view.context.scheduler.is_closing {

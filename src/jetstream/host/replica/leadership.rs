@@ -210,7 +210,7 @@ impl StreamReplica {
             self.lead.handover = Some((next.id, time.now.after(HANDOVER_MAX)));
             replica
                 .group
-                .transfer(next.id, "it was elected and cannot serve", time.now);
+                .transfer(next.id, "it was elected but cannot serve", time.now);
         } else if replica.is_ready_to_lead(stream.log()) {
             let first_new = stream.log().next_sequence();
             stream.take_over(time);
@@ -315,7 +315,7 @@ impl StreamReplica {
         if let Some(next) =
             group.and_then(|group| group.successor(&known_peers, now, |it| it == to))
         {
-            self.begin_handover(view, next.id, "the cluster balances its leaders");
+            self.begin_handover(view, next.id, "the cluster is rebalancing its leaders");
         }
     }
 
@@ -746,9 +746,9 @@ fn reason_to_hand_over(
     if replica.group.has_slower_disk(known_peers, now) {
         Some("another member has a faster disk")
     } else if led_for >= LEAD_MIN && replica.has_fault(Some(log)) {
-        Some("its disk takes no writes")
+        Some("its disk is not accepting writes")
     } else if shape == MembershipChange::MustHandOver {
-        Some("this server leaves the group")
+        Some("this server is leaving the group")
     } else {
         (!known_peers.can_lead(known_peers.me))
             .then_some("this server is stopping, or is short of disk space")

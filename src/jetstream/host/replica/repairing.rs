@@ -248,12 +248,13 @@ impl StreamReplica {
 /// stream.
 fn stall_text(sequence: u64, servers: &[Peer], known_peers: &Peers) -> String {
     let end = if known_peers.continues_without_majority {
-        "After a minute, the message counts as lost"
+        "After a minute, the message is considered lost"
     } else {
-        "To go on without that message, set `on_lost_majority: continue`, and reload"
+        "To continue without that message, set `on_lost_majority: continue`, and reload"
     };
     format!(
-        "waits for {}, which may have the only sound copy of the damaged message {sequence}. {end}",
+        "is waiting for {}, which may have the only intact copy of the damaged message {sequence}. \
+         {end}",
         known_peers.names(servers)
     )
 }

@@ -100,11 +100,11 @@ impl StreamReplica {
         };
         let replicas: Vec<_> = stream.wanted.iter().map(shown).collect();
         let (kind, description) = if replicas.iter().any(|it| it.offline) {
-            ("quorum", "a wanted server is down")
+            ("quorum", "a target server is down")
         } else if stream.wanted.iter().all(|it| stream.voters.contains(it)) {
-            ("membership", "the earlier replicas leave")
+            ("membership", "the old replicas are being removed")
         } else {
-            ("catchup", "the new replicas get their copies")
+            ("catchup", "the new replicas are receiving their copies")
         };
         Some(Box::new(Desired {
             created: self.membership_changed_at.unwrap_or(stream.created),
@@ -139,14 +139,16 @@ impl StreamReplica {
             .map(|open| open.stream.log());
         match (&self.stage, &self.member, log) {
             _ if self.is_abandoned || slot.is_arriving() => None,
-            (Stage::Stale(..), ..) => Some("it waits for a copy from a leader"),
+            (Stage::Stale(..), ..) => Some("it is waiting for a copy from a leader"),
             (_, _, None) if slot.failure().is_some() => slot.failure().map(|it| it.outage.text()),
             (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
             // No client knows of the stream yet.
             _ if self.assignment.phase == Phase::Creating => None,
-            (_, Some(_), Some(log)) if log.is_repairing() => Some("it repairs damaged messages"),
+            (_, Some(_), Some(log)) if log.is_repairing() => {
+                Some("it is repairing damaged messages")
+            }
             (_, Some(member), Some(log)) if member.has_fault(Some(log)) => {
-                Some("its disk takes nothing")
+                Some("its disk is not accepting writes")
             }
             (_, Some(_), _) if self.is_dispensable(known_peers.me) => None,
             (_, Some(member), Some(log)) => {
@@ -157,7 +159,7 @@ impl StreamReplica {
                 let takes_over = group.is_leader() && applied < group.last().0;
                 let is_behind = !slot.is_serving && (!self.has_caught_up || takes_over);
                 (ReplicaView(member).trouble(applied))
-                    .or_else(|| is_behind.then_some("it catches up with its leader"))
+                    .or_else(|| is_behind.then_some("it is catching up with its leader"))
             }
             (_, None, _) => None,
         }
@@ -210,7 +212,7 @@ impl Replicas {
                 Some(_) => replica.trouble(slot, known_peers),
                 None => replica
                     .rebirth
-                    .map(|_| "it waits for a copy from a leader".to_owned()),
+                    .map(|_| "it is waiting for a copy from a leader".to_owned()),
             };
             Some((&*slot.name, why?))
         });

@@ -141,7 +141,7 @@ impl StreamReplica {
                     _ if has_holes => None,
                     Suspicion::None => None,
                     Suspicion::Torn => Some("the last write of this server, which is incomplete"),
-                    Suspicion::Unflushed => Some("what this server had not flushed"),
+                    Suspicion::Unflushed => Some("data that this server had not synced"),
                 };
                 if let Some(lacked) = lacked {
                     let account = &self.assignment.account;
@@ -187,7 +187,7 @@ impl StreamReplica {
             && group.last().0 < self.assignment.committed;
         if group.has_forked() {
             return Some(
-                "its history has forked from theirs, because they have gone on without some of its \
+                "its history has diverged from theirs, because they continued without some of its \
                  changes. Its files are set aside",
             );
         }
@@ -232,7 +232,7 @@ impl StreamReplica {
     fn become_stale(&mut self, view: &mut StreamView<'_>, fault: Option<&str>) {
         self.resign(view);
         if let Some(why) = fault {
-            let what = format!("gets a new copy from its other replicas: {why}");
+            let what = format!("is fetching a new copy from its other replicas: {why}");
             view.context.responder.report(self.assignment.name(), &what);
         }
         let mut old = self.member.take();
@@ -283,7 +283,7 @@ impl StreamReplica {
                     let what = format!(
                         "keeps the messages {first} to {last}, which this replica did not know to \
                          be committed. If the lost replicas had elected another leader, these \
-                         sequences may have named other messages"
+                         sequences may have referred to other messages"
                     );
                     view.context.responder.report(self.assignment.name(), &what);
                 }

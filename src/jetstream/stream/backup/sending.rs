@@ -257,7 +257,7 @@ impl Backups {
         self.effects.extend(
             error
                 .iter()
-                .map(|why| StreamEffect::Warn(format!("has not sent its backup: {why}"))),
+                .map(|why| StreamEffect::Warn(format!("failed to send its backup: {why}"))),
         );
         self.events.push_back(Transfer::BackupEnds {
             start: backup.start,

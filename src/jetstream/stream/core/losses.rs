@@ -102,8 +102,8 @@ impl Core {
             && self.log.is_replicated()
         {
             self.warnings.push(format!(
-                "has lost messages to damage, the first at {} and the last at {}: no replica has a \
-                 sound copy",
+                "has lost messages to damage, the first at {} and the last at {}: no replica has \
+                 an intact copy",
                 first.start(),
                 last.end()
             ));
@@ -138,15 +138,16 @@ impl Core {
         let (count, why) = match cause {
             LossCause::PowerCut => (
                 EARLY_SEQUENCES_MAX,
-                "which were written and not flushed at a power cut or an error of the disk",
+                "which were written but not synced before a power failure or a disk error",
             ),
             _ if self.config.num_replicas == 1 => (
                 self.sequences_since_last_message(),
-                "because its server was lost, or could not vouch for its log",
+                "because its server was lost, or could not confirm that its log was complete",
             ),
             _ => (
                 self.sequences_since_last_message(),
-                "because a majority of its replicas could not vouch for their logs",
+                "because a majority of its replicas could not confirm that their logs were \
+                 complete",
             ),
         };
         let first = state.last + 1;
@@ -154,7 +155,7 @@ impl Core {
         let before = match state.last_time {
             0 => String::new(),
             time => format!(
-                " The message before them is of {}.",
+                " The preceding message is from {}.",
                 Time::since_epoch(time)
             ),
         };
@@ -288,7 +289,7 @@ impl Core {
         let first = first.min(last);
         self.warnings.push(format!(
             "has lost messages from {first} to {last} that only a forked replica has. Their \
-             sequences may name other messages now"
+             sequences may now refer to other messages"
         ));
         self.add_losses(LossCause::Fork, vec![first..=last]);
         if last > state.last {

@@ -85,8 +85,8 @@ impl Dispatcher<'_> {
         let max = self.core.server.max_payload;
         if *known == LetterFailure::Unanswered && bytes > max {
             why += &format!(
-                "; the letter of message {sequence} has {bytes} bytes, which exceeds max_payload \
-                 ({max}) and may be too large for a leaf node link"
+                "; the dead letter for message {sequence} has {bytes} bytes, which exceeds \
+                 max_payload ({max}) and may be too large for a leaf node link"
             );
             self.core.with_consumer(name, time, |consumer, _, outputs| {
                 consumer.dead_letter_answered(sequence, Some(why.clone()), time.now, outputs);
@@ -113,7 +113,7 @@ impl Dispatcher<'_> {
         };
         let is_busy = error.as_ref().is_some_and(|error| error.code == TOO_BUSY);
         let refusal =
-            error.map(|error| format!("stream {stream} refuses them: {}", error.description));
+            error.map(|error| format!("stream {stream} rejected them: {}", error.description));
         self.core.with_consumer(name, time, |consumer, _, outputs| {
             consumer.dead_letter_answered(sequence, refusal, time.now, outputs);
             if is_busy {

@@ -90,7 +90,7 @@ impl RepairedStates {
                     kept.extend(own);
                     notes.extend(
                         is_set_back
-                            .then(|| format!("consumer {name:?} delivers some messages again")),
+                            .then(|| format!("consumer {name:?} will redeliver some messages")),
                     );
                 }
                 None => {
@@ -105,7 +105,7 @@ impl RepairedStates {
             &states, report, others, services, &mut notes,
         ));
         if damage.is_unconfirmed {
-            notes.push("check its configuration and that no consumer is missing, and update the stream. Until then its limits remove no message".to_owned());
+            notes.push("check its configuration and that no consumer is missing, and update the stream. Until then its limits are not enforced".to_owned());
         }
         kept.extend(
             states

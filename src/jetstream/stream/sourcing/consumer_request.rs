@@ -431,9 +431,8 @@ impl Sourcing {
         feed.has_reached_end = true;
         self.positions.change(id, feed);
         let name = &feed.source.name;
-        let text = format!(
-            "copies {name:?} from its beginning: that stream was made anew, or has started again"
-        );
+        let text =
+            format!("is copying {name:?} from the beginning: that stream was recreated or reset");
         self.effects.push_back(StreamEffect::Warn(text));
     }
 
@@ -471,8 +470,8 @@ impl Sourcing {
             let name = &feed.source.name;
             let first = position + 1;
             let text = format!(
-                "has skipped the messages {first} to {passed} of {name:?}: that stream has removed \
-                 them before they were copied"
+                "skipped messages {first} to {passed} of {name:?}: that stream removed them before \
+                 they were copied"
             );
             self.effects.push_back(StreamEffect::Warn(text));
         }

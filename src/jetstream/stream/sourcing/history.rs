@@ -135,8 +135,8 @@ impl Sourcing {
                 .skip_reused(count, Time::since_epoch(created), stream.time.wall)
         {
             let text = format!(
-                "skips the first {count} messages of {:?}: that stream was made anew, and uses \
-                 sequences that the mirror has. Create the mirror again",
+                "is skipping the first {count} messages of {:?}: that stream was recreated, and \
+                 reuses sequences that the mirror already has. Recreate the mirror",
                 self.feed(id).source.name
             );
             self.effects.push_back(StreamEffect::Warn(text));
@@ -162,7 +162,7 @@ impl Sourcing {
         };
         self.positions.change(id, feed);
         let name = &feed.source.name;
-        let text = format!("goes back in {name:?}: that stream uses its sequences again");
+        let text = format!("is rewinding in {name:?}: that stream is reusing sequences");
         self.effects.push_back(StreamEffect::Warn(text));
         is_durable
     }

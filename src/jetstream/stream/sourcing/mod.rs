@@ -250,7 +250,7 @@ impl Sourcing {
         if feed.error.as_ref() != Some(&error) {
             let name = &feed.source.name;
             let why = &error.description;
-            let text = format!("copies nothing from {name:?}: {why:?}");
+            let text = format!("cannot copy from {name:?}: {why:?}");
             feed.error = Some(error);
             self.effects.push_back(StreamEffect::Warn(text));
         }

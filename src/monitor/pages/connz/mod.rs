@@ -484,7 +484,7 @@ impl OpenDetails {
             .sum();
         if listed > SUBSCRIPTIONS_MAX {
             return Err(Refusal::Unavailable(format!(
-                "these connections have {listed} subscriptions, more than one page can list: ask for fewer with limit"
+                "these connections have {listed} subscriptions, more than one page can list: use limit to request fewer"
             )));
         }
         let leafs = self.records.values().filter(|record| record.is_leaf);

@@ -336,7 +336,7 @@ fn offline_among<'a>(
 fn check_listed(subscriptions: usize) -> Result<(), Refusal> {
     if subscriptions > LISTED_MAX {
         return Err(Refusal::Unavailable(format!(
-            "more than {LISTED_MAX} subscriptions for one page: ask for fewer with limit"
+            "more than {LISTED_MAX} subscriptions for one page: use limit to request fewer"
         )));
     }
     Ok(())

@@ -291,7 +291,7 @@ fn finish(fields: Fields<'_>) -> Result<(), Fault> {
     if fields.0.is_empty() {
         Ok(())
     } else {
-        malformed("a packet has bytes behind its last field")
+        malformed("a packet has trailing bytes after its last field")
     }
 }
 

@@ -119,7 +119,7 @@ impl<'a> Fields<'a> {
     pub(super) fn text(&mut self) -> Result<&'a str, Fault> {
         as_text(self.binary()?).ok_or(Fault(
             Reason::MALFORMED,
-            "a text is not UTF-8, or has a null character",
+            "a string is not UTF-8, or has a null character",
         ))
     }
 
@@ -181,7 +181,7 @@ impl<'a> Properties<'a> {
             let (kind, value) = fields.property()?;
             let why = match (kind, value) {
                 _ if !allowed.has(kind) => "a property does not belong in its packet",
-                _ if kind != USER_PROPERTY && seen.has(kind) => "a property is there twice",
+                _ if kind != USER_PROPERTY && seen.has(kind) => "a property appears twice",
                 (
                     PAYLOAD_FORMAT | REQUEST_PROBLEM_INFORMATION | REQUEST_RESPONSE_INFORMATION,
                     Value::Number(2..),

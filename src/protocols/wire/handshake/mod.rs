@@ -147,14 +147,14 @@ impl Refusal {
             failure.reason = failure.reason.within("protocol_violation");
             failure
         };
-        let of_tls = |is_probe| refused("tls_handshake", "the TLS handshake has failed", is_probe);
+        let of_tls = |is_probe| refused("tls_handshake", "the TLS handshake failed", is_probe);
         match self {
             Refusal::ProxyHeader(why) => {
                 let text = "the PROXY header is missing or not valid";
                 violation("proxy_header", text, why.ends_with("EOF")).with_detail(why)
             }
             Refusal::Throttled => {
-                let text = "too many TLS handshakes in a second";
+                let text = "too many TLS handshakes per second";
                 refused("connection_rate_limit", text, false)
             }
             Refusal::TlsTimeout => of_tls(false).with_detail("timeout"),

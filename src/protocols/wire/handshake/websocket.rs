@@ -38,7 +38,7 @@ impl Upgrade {
             }
             self.request.len() < REQUEST_BYTES_MAX
         });
-        let taken = taken.map_err(|_| "TLS has ended before the request".to_owned())?;
+        let taken = taken.map_err(|_| "TLS was closed before the request".to_owned())?;
         kept.drain(..taken);
         Ok(())
     }
@@ -76,7 +76,9 @@ impl Handshake {
         let accepted = match answer {
             Ok(Some(accepted)) => accepted,
             Ok(None) if now >= self.deadline => {
-                return self.refuse(Refusal::Upgrade("no request in time".to_owned()));
+                return self.refuse(Refusal::Upgrade(
+                    "timed out waiting for the request".to_owned(),
+                ));
             }
             Ok(None) => {
                 self.phase = Phase::Upgrade(upgrade);
@@ -92,7 +94,9 @@ impl Handshake {
             }
         };
         if upgrade.respond(&accepted.response, outgoing).is_err() {
-            return self.refuse(Refusal::Upgrade("TLS keys are worn out".to_owned()));
+            return self.refuse(Refusal::Upgrade(
+                "TLS keys have reached their usage limit".to_owned(),
+            ));
         }
         let framing = Framing::new(Arc::clone(policy), accepted.agreement);
         let greeting = Greeting {

@@ -122,7 +122,7 @@ impl Acceptor {
         };
         let revocations = Revocations::read(tls, world, &provider, &mut warnings)?;
         if revocations.is_some() && !verifies {
-            let text = "crl_file has no effect without verify: clients show no certificates";
+            let text = "crl_file has no effect without verify: clients present no certificates";
             warnings.push(text.to_owned());
         }
         let parts = Parts {
@@ -338,15 +338,12 @@ pub(super) fn authorities(
         for certificate in certificates::certificates((path, &text))? {
             if let Some(bits) = certificates::weak_rsa_bits(&certificate) {
                 warnings.push(format!(
-                    "An authority in {} has an RSA key of {bits} bits: what it has signed is refused",
+                    "A CA in {} has an RSA key of {bits} bits: certificates that it signed are rejected",
                     path.display()
                 ));
             }
             roots.add(certificate).map_err(|error| {
-                format!(
-                    "a certificate in {} is no authority: {error}",
-                    path.display()
-                )
+                format!("a certificate in {} is not a CA: {error}", path.display())
             })?;
         }
         path.display().to_string()

@@ -111,7 +111,7 @@ fn kx_groups(wanted: &[String]) -> Result<Vec<&'static dyn SupportedKxGroup>, St
 fn not_supported<N: Display>(kind: &str, wanted: &str, all: impl Iterator<Item = N>) -> String {
     let all: Vec<String> = all.map(|name| name.to_string()).collect();
     format!(
-        "{kind} {wanted} is not supported; these are: {}",
+        "{kind} {wanted} is not supported; supported values: {}",
         all.join(", ")
     )
 }
@@ -149,7 +149,7 @@ mod tests {
     fn an_unknown_suite_or_curve_is_an_error() {
         let error = names(&["TLS_RSA_WITH_AES_128_CBC_SHA"]).unwrap_err();
         assert!(error.starts_with(
-            "cipher suite TLS_RSA_WITH_AES_128_CBC_SHA is not supported; these are: TLS_AES"
+            "cipher suite TLS_RSA_WITH_AES_128_CBC_SHA is not supported; supported values: TLS_AES"
         ));
         let error = provider(&[], &["SecP384r1MLKEM1024".to_owned()]).unwrap_err();
         assert!(

@@ -79,7 +79,7 @@ pub(super) fn read(files: Files<'_>, provider: &CryptoProvider) -> Result<Certif
     let chain = certificates(files.certificate)?;
     if let Some(bits) = chain.first().and_then(|leaf| weak_rsa_bits(leaf)) {
         return Err(format!(
-            "the RSA key of the certificate in {certificate} has {bits} bits: {RSA_BITS_MIN} are the least that is secure"
+            "the RSA key of the certificate in {certificate} has {bits} bits: {RSA_BITS_MIN} is the secure minimum"
         ));
     }
     let der = private_key(files.key)?;

@@ -162,7 +162,7 @@ fn certificate_text(error: &CertificateError) -> String {
         }
         CertificateError::Other(other) => match variant_to_words(&other.0).as_str() {
             "ca used as end entity" => {
-                "certificate is that of an authority, not of a server or a client".to_owned()
+                "certificate is a CA certificate, not a server or client certificate".to_owned()
             }
             words => words.to_owned(),
         },

@@ -229,7 +229,7 @@ fn attributes(name: &X509Name<'_>) -> Result<Vec<Vec<Attribute>>, String> {
             let tag = part.attr_value().tag();
             let bytes = part.attr_value().data;
             let value = attribute_text(tag, bytes)
-                .ok_or_else(|| format!("the subject's attribute {oid} is not a text"))?;
+                .ok_or_else(|| format!("the subject's attribute {oid} is not a string"))?;
             attributes.push(Attribute { oid, value });
         }
         sets.push(attributes);

@@ -68,7 +68,7 @@ impl Revocations {
             return Ok(None);
         };
         let Some(ca_path) = &tls.ca_file else {
-            return Err("crl_file needs a ca_file with the authorities of its lists".to_owned());
+            return Err("crl_file needs a ca_file with the CAs that issued its lists".to_owned());
         };
         let file = path.display();
         let ca_file = ca_path.display();
@@ -97,7 +97,7 @@ impl Revocations {
             let signed: Vec<_> = signed.map(|one| one.public_key().raw).collect();
             if signed.is_empty() {
                 return Err(format!(
-                    "the {what} is not signed by an authority in {ca_file} that may sign lists, or is signed with a weak algorithm such as SHA-1"
+                    "the {what} is not signed by a CA in {ca_file} that may sign lists, or is signed with a weak algorithm such as SHA-1"
                 ));
             }
             if let Some(oid) = unknown_critical_extension(&list) {
@@ -121,14 +121,14 @@ impl Revocations {
         let lacks_list = |one: &X509Certificate<'_>| !signers.contains(one.public_key().raw);
         if let Some(one) = authorities.iter().find(|one| lacks_list(one)) {
             warnings.push(format!(
-                "Not every authority in {ca_file} has a list in {file}: \"{}\" has none, so its certificates are accepted",
+                "Not every CA in {ca_file} has a list in {file}: \"{}\" has none, so its certificates are accepted",
                 one.subject()
             ));
         }
         while let Some(one) = revocations.next_revoked(&authorities) {
             revocations.authorities.insert(name_and_key(one));
             warnings.push(format!(
-                "The authority \"{}\" in {ca_file} is revoked: what it has signed is refused",
+                "The CA \"{}\" in {ca_file} is revoked: certificates that it signed are rejected",
                 one.subject()
             ));
         }

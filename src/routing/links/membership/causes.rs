@@ -75,7 +75,7 @@ impl Causes {
             at: now,
             reason: match (info.ldm, remote.was_silent) {
                 (true, _) => "it has shut down in lame duck mode",
-                (_, true) => "it has stopped answering",
+                (_, true) => "it has stopped responding",
                 _ => "its routes were closed",
             },
         });

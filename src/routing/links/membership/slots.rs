@@ -142,7 +142,7 @@ impl Membership {
         let has_room = self.pins.adopted.len() < ADOPTED_MAX && account.len() <= NAME_BYTES_MAX;
         if !has_room && !self.pins.all.contains(&account) {
             let account = go_quote(&account);
-            let text = format!("Account {account:.NAME_BYTES_MAX$} gets no route of its own");
+            let text = format!("Account {account:.NAME_BYTES_MAX$} does not get a dedicated route");
             return self.log(Level::Warn, text);
         }
         let consent = RouteInfo {

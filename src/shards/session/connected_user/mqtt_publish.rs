@@ -181,13 +181,13 @@ impl ConnectedUser {
             context.router.counters.dropped_no_interest += 1;
             let failure = failures::dropped(
                 "mqtt_sessions_busy",
-                "too much waits for the stream of MQTT sessions",
+                "too much data is queued for the MQTT session stream",
             );
             self.endpoint
                 .count(failure.of_message(content.subject, b""), context);
             return self
                 .endpoint
-                .log_seldom("The keeper of MQTT sessions takes no message", context);
+                .log_seldom("The MQTT session store is not accepting messages", context);
         }
         uplink.push(
             uplink.stores_of(content.subject),

@@ -67,7 +67,7 @@ impl Route {
             self.endpoint.log_seldom(&text, context);
             let failure = failures::dropped(
                 "unknown_account",
-                "another server has sent them in an account that this one lacks",
+                "another server sent them in an account that this server does not have",
             );
             self.endpoint
                 .count(failure.times(count as u64).with_detail(&text), context);

@@ -379,8 +379,9 @@ impl Route {
         // The JetStream of a remote nats-server cluster is not part of this one.
         if self.kind == LinkKind::GatewayOut && announced.pattern == FOREIGN_VOTES {
             if announced.weight > 0 && account.is_some() && account == terms.replicates_in {
-                let text = "A nats-server with JetStream is behind this gateway. Only one brand may \
-                            run JetStream in a super-cluster: turn it off on one side";
+                let text = "A nats-server with JetStream is behind this gateway. Only one \
+                            implementation may run JetStream in a super-cluster: turn it off on \
+                            one side";
                 self.endpoint.log_seldom(text, context);
             }
             return;

@@ -84,7 +84,7 @@ struct Origins {
 /// Why interest is ignored, for the log.
 pub(super) type Ignored = &'static str;
 
-const TOO_MANY_BYTES: Ignored = "the link has more than max_interest allows";
+const TOO_MANY_BYTES: Ignored = "the link exceeds max_interest";
 
 impl RemoteInterest {
     pub(super) fn new(

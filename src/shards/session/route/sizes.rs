@@ -71,7 +71,7 @@ impl Route {
         );
         let why = "they exceed the max_payload of a leaf node or a hub";
         let detail = format!(
-            "It has {} bytes, and {} takes {}",
+            "It has {} bytes, and {} accepts {}",
             oversized.size, self.facts.server_name, oversized.payload_max
         );
         let failure = failures::dropped("link_max_payload", why).times(oversized.count);

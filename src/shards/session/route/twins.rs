@@ -149,8 +149,8 @@ impl Route {
             Verdict::Joins | Verdict::Replaces => Ok(()),
             Verdict::Loops => Err(self.refuse_loop(context)),
             Verdict::Repeats => {
-                let why =
-                    "Another remote leads from this account to the same account of that cluster";
+                let why = "Another remote already connects this account to the same \
+                           account of that cluster";
                 self.give_up(why, REDIAL_AFTER_CONFIG_ERROR, context);
                 Err(CloseReason::DuplicateLeafnode)
             }

@@ -389,7 +389,7 @@ impl Sessions {
             Ok(Claimed::Shared) => {
                 "shares subjects with another stream: update or delete one of them".to_owned()
             }
-            Err(why) => format!("is left out, and its files stay: {why}"),
+            Err(why) => format!("is not loaded, and its files are kept: {why}"),
         };
         let stream = &directory.stream;
         let account = &directory.account;

@@ -87,7 +87,7 @@ fn a_short_rsa_key_is_an_error_with_its_length() {
     }];
     assert_eq!(
         Acceptor::new(&tls, &world).unwrap_err(),
-        "the RSA key of the certificate in short.pem has 1024 bits: 2048 are the least that is secure"
+        "the RSA key of the certificate in short.pem has 1024 bits: 2048 is the secure minimum"
     );
     let tls = Tls {
         verify: true,
@@ -96,7 +96,7 @@ fn a_short_rsa_key_is_an_error_with_its_length() {
     };
     assert_eq!(
         world.acceptor(&tls).warnings(),
-        ["An authority in short.pem has an RSA key of 1024 bits: what it has signed is refused"]
+        ["A CA in short.pem has an RSA key of 1024 bits: certificates that it signed are rejected"]
     );
 }
 

@@ -177,7 +177,7 @@ impl Client {
                 &mut self.user,
                 Fault(
                     Reason::BUSY,
-                    "too much waits for the keeper of MQTT sessions",
+                    "too much data is queued for the MQTT session store",
                 ),
                 context,
             ));

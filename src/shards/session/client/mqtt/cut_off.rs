@@ -139,11 +139,11 @@ fn begin(account: AccountId, context: &mut Context<'_>) {
     }
     uplink.outage.is_cut_off = true;
     let text = format!(
-        "The stream of MQTT sessions of account {:?} does not answer, so this server serves clean \
-         sessions alone: {}",
+        "The MQTT session stream of account {:?} is not responding, so this server is serving \
+         clean sessions on its own: {}",
         context.settings.accounts.name(account),
         match uplink.trouble.as_str() {
-            "" => "its server is out of reach",
+            "" => "its server is unreachable",
             trouble => trouble,
         }
     );

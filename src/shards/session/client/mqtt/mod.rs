@@ -567,7 +567,7 @@ impl Device {
             b'G' => {
                 "MQTT clients over websocket must connect to the Websocket port, not the MQTT port"
             }
-            0x16 => "the client begins with TLS, and this port has none",
+            0x16 => "the client started a TLS handshake, but this port does not use TLS",
             _ => "the first packet should be a CONNECT",
         };
         if !why.is_empty() {
@@ -588,7 +588,7 @@ impl Device {
     ) -> CloseReason {
         if let Some(seconds) = properties.number(properties::SESSION_EXPIRY) {
             if seconds > 0 && self.terms.expiry_seconds == 0 {
-                let text = "DISCONNECT cannot give an expiry to a session without one";
+                let text = "DISCONNECT cannot set an expiry on a session that had none";
                 return self.fail(user, Fault(Reason::PROTOCOL_ERROR, text), context);
             }
             self.terms.expiry_seconds = seconds.min(connect::expiry_max(options_of(context)));

@@ -70,11 +70,11 @@ fn cannot_retain(user: &ConnectedUser, subject: &[u8], context: &mut Context<'_>
     let store = uplink.store(uplink.layout.store_of(subject));
     let is_full = !store.is_open && store.channel.is_congested();
     if is_full {
-        let text = "A message of QoS 0 is not retained: the stream of MQTT sessions is away";
+        let text = "A QoS 0 message was not retained: the MQTT session stream is unavailable";
         user.endpoint.log_seldom(text, context);
         let failure = failures::dropped(
             "mqtt_not_retained",
-            "they cannot be retained while the stream of MQTT sessions is away",
+            "they cannot be retained while the MQTT session stream is unavailable",
         );
         user.endpoint
             .count(failure.of_message(subject, b""), context);

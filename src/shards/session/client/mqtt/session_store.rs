@@ -40,21 +40,21 @@ const CATCH_UP_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) const NO_ANSWER: Fault = Fault(
     Reason::UNAVAILABLE,
-    "the stream of MQTT sessions does not answer",
+    "the MQTT session stream is not responding",
 );
 pub(super) const LOST: Fault = Fault(
     Reason::UNAVAILABLE,
-    "the stream of MQTT sessions was lost during a request",
+    "the MQTT session stream was lost during a request",
 );
 const NO_STREAM: Fault = Fault(
     Reason::UNAVAILABLE,
-    "the stream of MQTT sessions cannot be created",
+    "the MQTT session stream cannot be created",
 );
 const SESSION_LOST: &str =
-    "the stream of MQTT sessions has lost this session, or has taken its device for lost";
+    "the MQTT session stream has lost this session, or considers its device disconnected";
 pub(super) const FULL: Fault = Fault(
     Reason::QUOTA_EXCEEDED,
-    "the stream of MQTT sessions has no room",
+    "the MQTT session stream is out of space",
 );
 
 impl Client {

@@ -226,7 +226,7 @@ impl Device {
     /// Ends a session that some store lacks, and starts a new one.
     #[cold]
     fn restart_session_claim(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
-        let text = "Its session begins anew, because one of the session stores does not have it";
+        let text = "Its session is reset, because one of the session stores does not have it";
         user.endpoint.log_seldom(text, context);
         let token = std::mem::replace(&mut self.token, agent::draw(context.router));
         let uplink = context.requests.uplinks.touch(user.account());
