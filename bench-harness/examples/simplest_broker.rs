@@ -90,8 +90,8 @@ impl Service for Broker {
 }
 
 impl Broker {
-    /// Delivers a message. Everything after the subject of the `PUB` is copied verbatim after the
-    /// SID.
+    /// Delivers a message. The `MSG` consists of the subject, the subscription id, and a verbatim
+    /// copy of the rest of the `PUB`.
     fn forward(&mut self, message: &Publish<'_>, outgoing: &mut [Vec<u8>]) {
         let Publish {
             has_header,
@@ -100,6 +100,8 @@ impl Broker {
             ..
         } = *message;
         let Some(groups) = self.subscriptions.get_mut(key(subject)) else {
+            // The first message to this subject: cache the matching wildcard subscriptions, then
+            // retry.
             let patterns = self
                 .wildcards
                 .iter()

@@ -2,7 +2,8 @@
 //! yardstick`.
 //!
 //! Uses CPU time where possible, because other processes barely affect it. The servers are this
-//! package's sinks. To measure a real server, use `trunkline-bench run`.
+//! package's sinks (stub servers that only count or echo messages). To measure a real server, use
+//! `trunkline-bench run`.
 
 use bench_harness::Scenario;
 use bench_harness::load::{self, Measurement, Observer, Progress, Protocol, Settings, Target};
@@ -48,7 +49,8 @@ fn publishing(seconds: f64) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// With eight subscribers, publishing is a small part of the cost, which is subtracted.
+/// Measures the CPU cost of receiving a message. The cost of publishing is measured separately and
+/// subtracted. With eight subscribers, it is only a small part of the total.
 fn receiving(seconds: f64) -> Result<(), Box<dyn Error>> {
     let sink = Sink::start(SinkMode::Echo, 0)?;
     for (name, verify, latency) in [
@@ -81,8 +83,8 @@ fn receiving(seconds: f64) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Alternates between bare sockets and the generator, because machine speed drifts, and compares
-/// the medians.
+/// Compares the median echo latencies of bare sockets and of the generator. The two are measured
+/// alternately, because machine speed drifts.
 fn timing(seconds: f64) -> Result<(), Box<dyn Error>> {
     let rate = 2000.0;
     let sink = Sink::start(SinkMode::Echo, 0)?;

@@ -70,7 +70,8 @@ impl LookupBench {
     }
 }
 
-/// Cycles through 1,000 subjects. Each lookup misses the last-result memo and hits the cache.
+/// Cycles through 1,000 subjects. Each lookup misses the single-entry cache of the last result but
+/// hits the main cache.
 fn cached() -> LookupBench {
     let interest = interest_with(traffic::subjects(WARM_UP + OPERATIONS));
     let mut asking = LookupBench::new(interest, traffic::subjects(WARM_UP + OPERATIONS));

@@ -1,13 +1,13 @@
-//! Instruction-count benchmarks for the broker's sans-IO parts, from parsing a line to a whole
-//! shard turn. `trunkline-bench micro` runs them and compares the counts. `micro --bench` only
-//! prints them.
+//! Instruction-count benchmarks for the broker's sans-IO parts, from parsing a line to a whole turn
+//! (event loop iteration) of a shard. `trunkline-bench micro` runs them and compares the counts.
+//! `micro --bench` only prints them.
 //!
 //! | file | what is counted |
 //! |---|---|
 //! | `parser` | parsing bytes into operations |
 //! | `interest` | subject lookups and subscription churn |
 //! | `router` | routing a publish into outboxes, with the recipients cached |
-//! | `mesh` | moving a message into a parcel, over a lane, and out again |
+//! | `mesh` | passing a message to another shard, in a parcel (batch) on a lane (queue) |
 //! | `shard` | end to end, from publisher bytes to subscriber batches |
 //! | `scaling` | the same with up to 64 shards; an idle turn; subscriptions |
 //! | `streams` | a publish into a full stream; a delivery with its ack |

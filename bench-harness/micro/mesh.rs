@@ -1,5 +1,6 @@
-//! Benchmarks moving a message into a parcel, over a lane, and out again. The parcel is pushed
-//! every `PUSH_EVERY` messages, as at the end of a turn.
+//! Benchmarks passing a message between shards: packing it into a parcel (a batch of messages),
+//! sending the parcel over a lane (a queue between two shards), and unpacking it. The parcel is
+//! pushed every `MESSAGES_PER_PUSH` messages, as at the end of a shard's event loop turn.
 
 use crate::operations::OPERATIONS;
 use crate::traffic;

@@ -23,7 +23,8 @@ fn hpub_of(payload_bytes: usize) -> Vec<u8> {
     traffic::repeated(|_| traffic::publish_with_headers(traffic::SUBJECT, payload_bytes))
 }
 
-/// Every line differs from the one before.
+/// Returns `PUB`s in which each subject differs from the previous one, so the line cache never
+/// hits.
 fn changing_pub_of(payload_bytes: usize) -> Vec<u8> {
     let subjects: Vec<String> = traffic::subjects(100).collect();
     traffic::repeated(|number| traffic::publish(&subjects[number % 100], payload_bytes))

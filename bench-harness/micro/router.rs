@@ -1,5 +1,6 @@
-//! Benchmarks routing a publish into outboxes, with the recipients cached. Each message is appended
-//! to the open batch, which is taken as often as a busy shard would send.
+//! Benchmarks routing a publish into outboxes (per-connection send queues), with the recipients
+//! cached. Each message is appended to the outbox's open batch. The batches are removed every
+//! `MESSAGES_PER_SEND` messages, which is how often a busy shard would send them.
 
 use crate::operations::OPERATIONS;
 use crate::traffic;
@@ -98,6 +99,7 @@ impl Publishing {
         self.text = text;
     }
 
+    /// Empties every subscriber's outbox, as if its batch had been written to a socket.
     fn send(&mut self) {
         for slot in (1..=self.subscribers).map(Slot) {
             if let Some(batch) = self.router.outboxes.take(slot) {

@@ -2,8 +2,8 @@
 //! shards. The load is constant, so the counts show how the broker scales, even on a two-core
 //! machine. They do not include the cost of waking a core or moving a cache line.
 //!
-//! Each read holds few messages, as at typical rates, which exposes the fixed costs per turn and
-//! per parcel.
+//! Each read holds few messages, as at typical rates, which exposes the fixed costs per turn (one
+//! iteration of a shard's event loop) and per parcel (a batch of messages for another shard).
 
 use crate::operations::OPERATIONS;
 use crate::shard::{Broker, subscription};
@@ -11,7 +11,8 @@ use crate::traffic;
 use gungraun::{library_benchmark, library_benchmark_group};
 use trunkline::base::ids::ConnectionId;
 
-/// Streams in [`eight_streams`], and subscribers in [`one_to_eight`].
+/// The number of publisher-subscriber pairs in [`eight_streams`], and of subscribers in
+/// [`one_to_eight`].
 const CLIENTS: usize = 8;
 const MESSAGES_PER_READ: usize = 25;
 const PAYLOAD_BYTES: usize = 16;
@@ -35,8 +36,9 @@ impl Load {
         load.publish();
         load.broker.turns();
         load.broker.assert_routed(deliveries);
-        // Some messages of the last turn stay on the lanes until the next turn. Starting and ending
-        // in that state makes the counted run include a full set of deliveries.
+        // Some messages of the last turn stay on the lanes (the queues between shards) until the
+        // next turn. Starting and ending in that state makes the counted run include a full set of
+        // deliveries.
         load.publish();
         load
     }

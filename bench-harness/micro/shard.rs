@@ -91,7 +91,8 @@ impl Broker {
         self.shards[shard].receive(connection, read);
     }
 
-    /// Whether the first shard has work on its lanes. The runtime checks this in each turn.
+    /// Whether the first shard has work on its lanes (its queues to and from other shards). The
+    /// runtime checks this in each turn.
     pub(crate) fn has_lane_work(&self) -> bool {
         let shard = black_box(&self.shards[0]);
         shard.has_arrivals() || shard.is_congested() || !shard.may_send()
@@ -108,12 +109,13 @@ impl Broker {
         self.sends = sends;
     }
 
-    /// Runs a turn of every shard, as the runtime would. Every send completes immediately.
+    /// Runs a turn (one event loop iteration) of every shard, as the runtime would. Every send
+    /// completes immediately.
     pub(crate) fn turns(&mut self) {
         self.turns_of_first(usize::MAX);
     }
 
-    /// Runs a turn of the first `shards` shards, while the others sleep.
+    /// Runs a turn of the first `shard_count` shards, while the others sleep.
     pub(crate) fn turns_of_first(&mut self, shards: usize) {
         for shard in self.shards.iter_mut().take(shards) {
             shard.drain_lanes(|| Now::NEVER);
@@ -217,7 +219,7 @@ fn one_to_a_queue_of_eight(payload_bytes: usize) -> Broker {
 fn one_to_one_across(payload_bytes: usize) -> Broker {
     let mut broker = Broker::new(2);
     broker.client(1, &subscription(""));
-    // The announcement must arrive first.
+    // Let the publisher's shard learn of the subscription before publishing starts.
     broker.turns();
     broker.publishing(publishes(payload_bytes), OPERATIONS)
 }

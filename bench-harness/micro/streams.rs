@@ -27,7 +27,7 @@ const PAYLOAD_BYTES: usize = 128;
 struct StreamBroker {
     shard: Shard,
     client: ConnectionId,
-    /// The reads that are counted.
+    /// The client input that is fed in while instructions are counted, one string per socket read.
     reads: Vec<String>,
     /// An API request, and a substring that its response must contain after the counted reads.
     outcome: (&'static str, String),
@@ -80,7 +80,7 @@ impl StreamBroker {
         }
     }
 
-    /// Feeds in one read, and runs turns until the shard is idle.
+    /// Feeds in one read, and runs the shard's event loop until the shard is idle.
     fn exchange(&mut self, read: &str, mut hear: impl FnMut(&[u8])) {
         let shard = &mut self.shard;
         let mut rest = read.as_bytes();
@@ -154,6 +154,8 @@ fn at_limit(retention: &str, has_consumer: bool) -> StreamBroker {
     broker
 }
 
+/// Fills the stream, and warms up by consuming its first half. The counted reads consume the second
+/// half.
 fn with_backlog(retention: &str) -> StreamBroker {
     let count = 2 * OPERATIONS;
     let mut broker = StreamBroker::new(retention, count);

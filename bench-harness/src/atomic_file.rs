@@ -73,7 +73,7 @@ impl AtomicFile {
         }
     }
 
-    /// Gives the file its final name.
+    /// Renames the temporary file into place, or writes the buffered content to the special file.
     ///
     /// # Errors
     /// The file cannot be renamed or written.
@@ -96,6 +96,7 @@ impl Drop for AtomicFile {
 
 /// Follows symbolic links, so that the target is replaced and not the link.
 fn resolve_path(path: &Path) -> PathBuf {
+    // If the file does not exist yet, only its directory can be canonicalized.
     let in_real_folder = || {
         let folder = match path.parent()? {
             here if here.as_os_str().is_empty() => Path::new("."),

@@ -1,7 +1,8 @@
-//! Latency histograms. Each load thread has its own. They are merged every second, and written in
-//! HdrHistogram's file formats.
+//! Latency histograms. Each load thread has its own. The histograms are merged every second, and
+//! written in HdrHistogram's file formats.
 //!
-//! - They cover one nanosecond to one hour with three significant digits, in about 300 KiB each.
+//! - Histograms cover one nanosecond to one hour with three significant digits, in about 300 KiB
+//!   each.
 //! - Recording never allocates and never fails. Values above an hour count as an hour. *Hot path.*
 //! - A `.hgrm` file has percentiles (in microseconds); a `.hlog` file is an interval log (in
 //!   nanoseconds).
@@ -21,7 +22,8 @@ use std::time::{Duration, SystemTime};
 /// The latencies of a run or of a thread.
 #[derive(Debug, Clone)]
 pub struct Histograms {
-    /// Measured from the time at which the message was scheduled to be sent.
+    /// Measured from the time at which the message was scheduled to be sent, which corrects for
+    /// coordinated omission.
     pub corrected: Histogram<u64>,
     /// Measured from the time at which the message was actually written.
     pub service: Histogram<u64>,
@@ -53,7 +55,8 @@ impl Histograms {
         }
     }
 
-    /// Adds up recorded latencies. Returns `None` if there are none.
+    /// Decodes the histograms of recorded latencies, and merges them. Returns `None` if there are
+    /// none.
     ///
     /// # Errors
     /// If a histogram cannot be decoded.

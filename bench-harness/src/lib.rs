@@ -24,7 +24,7 @@
 //! | `verification` | finds lost, duplicated and reordered messages | [`verification::Track`] |
 //! | `latency` | latency histograms and their files | [`latency::Histograms`] |
 //! | `micro` | instruction counts of the broker's sans-IO parts | [`micro::run`] |
-//! | `atomic_file` | atomically written result files | `atomic_file::Draft` |
+//! | `atomic_file` | atomically written result files | `atomic_file::AtomicFile` |
 //! | `record` | results as JSON files | [`Record`], [`Comparison`] |
 //! | `report` | results as Markdown and HTML | [`report::run`] |
 //!

@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-// For opening tens of thousands of connections. The load itself does not allocate.
+// A fast allocator helps when opening tens of thousands of connections. The load itself does not
+// allocate.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

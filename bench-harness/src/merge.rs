@@ -1,8 +1,8 @@
 //! Combines the records of processes that ran at the same time.
 //!
-//! There are two cases. Two processes with `--role` ran one scenario together, and only their
-//! merged record can say whether every message arrived. Or each process ran the whole scenario on
-//! subjects of its own, and the merged record has the sum of the loads.
+//! There are two cases. In the first, two processes with `--role` ran one scenario together, and
+//! only their merged record shows whether every message arrived. In the second, each process ran
+//! the whole scenario on its own subjects, and the merged record sums their loads.
 //!
 //! Intervals are matched by their offsets, so all processes need the same `--start-at`.
 
@@ -57,6 +57,8 @@ pub fn merge(records: &[Record]) -> Result<Record, String> {
     let damaged = |error| format!("a histogram is damaged: {error}");
     let mut timeline = merge_timelines(records, measured_s).map_err(damaged)?;
     let totals = timeline::totals(&timeline);
+    // Some messages arrived before their send time, so the clocks disagree and all latencies are
+    // invalid.
     if totals.early > 0 {
         timeline.iter_mut().for_each(|it| it.latency = None);
     }

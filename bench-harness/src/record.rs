@@ -18,7 +18,7 @@ pub const SCHEMA: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     pub schema: u32,
-    /// RFC 3339, UTC.
+    /// When the run started: RFC 3339, UTC.
     pub started: String,
     pub machine: Machine,
     pub server: ServerIdentity,
@@ -38,7 +38,7 @@ pub struct Record {
     pub delivered: Traffic,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latency: Option<Latency>,
-    /// Empty in records from before 0.7.
+    /// The counts and latencies of each second. Empty in records from before version 0.7.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub timeline: Vec<timeline::Interval>,
     /// The counts of the warm-up, which the verdict covers too.
@@ -72,7 +72,8 @@ pub struct Stored {
     pub unacknowledged: u64,
 }
 
-/// One half of a run. Its deliveries are verified when both halves are merged.
+/// One half of a run whose publishers and subscribers were separate processes. Its deliveries are
+/// verified when both halves are merged.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Part {
     pub role: Role,
@@ -222,7 +223,7 @@ pub struct Comparison {
     /// The names in [`Round::records`]. The first server is compared with the others.
     pub servers: Vec<String>,
     pub cases: Vec<Case>,
-    /// Only with `--max-regression`.
+    /// The result of the regression gate. Present only with `--max-regression`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gate: Option<GateResult>,
     pub warnings: Vec<String>,
@@ -246,7 +247,7 @@ pub struct Finding {
     pub details: Vec<String>,
 }
 
-/// Ordered from the best to the worst.
+/// The regression gate's outcome, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
@@ -296,7 +297,7 @@ pub struct Point {
     /// A remark if the shards had to share cores.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sharing: Option<String>,
-    /// Empty if the run failed.
+    /// The runs at this point. Empty if the run failed.
     pub records: Vec<Record>,
 }
 
@@ -357,7 +358,8 @@ pub struct Trials {
     pub ratios: BTreeMap<String, BTreeMap<String, Spread>>,
 }
 
-/// The result of `shares`: each load with each number of shards.
+/// The result of the `shares` command, which measures the busiest thread's share of the CPU time
+/// for each load with each number of shards.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Shares {
     pub schema: u32,
@@ -388,7 +390,7 @@ pub struct ShareCase {
 pub struct ShareSample {
     /// Deliveries, publish acks or connections per second.
     pub per_s: f64,
-    /// Absent at saturation.
+    /// The rate at which the load was offered. Absent at saturation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offered_per_s: Option<f64>,
     /// The cost of the servers under test.

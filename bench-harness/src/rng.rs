@@ -1,7 +1,7 @@
 //! A seeded random number generator, so that two runs of a scenario send the same load. Not
 //! cryptographically secure.
 
-/// A Weyl sequence and a mixing function.
+/// SplitMix64: a Weyl sequence and a mixing function.
 #[derive(Debug, Clone)]
 pub struct Rng {
     state: u64,

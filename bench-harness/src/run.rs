@@ -18,7 +18,7 @@ use std::sync::atomic::AtomicBool;
 #[derive(Debug)]
 pub struct Run<'a> {
     pub scenario: &'a Scenario,
-    /// The run adds the version that the server reports.
+    /// Identifies the server. The run fills in the version that the server reports.
     pub server: ServerIdentity,
     pub target: Target,
     /// The PIDs of all servers. Empty if any is unknown or not on this machine.
@@ -30,7 +30,7 @@ pub struct Run<'a> {
     pub settings: &'a Settings,
 }
 
-/// The result. The record has the histograms too, but compressed.
+/// The result of a run. `record` holds the same histograms as `histograms`, but in compressed form.
 #[derive(Debug)]
 pub struct Outcome {
     pub record: Record,
@@ -160,7 +160,7 @@ impl Record {
 
 /// An `Observer` that samples the server processes at the phase boundaries of a run.
 struct Watcher<'a> {
-    /// One for each server, or none.
+    /// One monitor per server. Empty if any server's process cannot be monitored.
     watches: Vec<ProcessMonitor>,
     calls: Option<CallCounter>,
     /// Warnings that explain why a metric is missing.
@@ -277,7 +277,7 @@ impl ServerIdentity {
         }
     }
 
-    /// `, a cluster of 3`. Empty for a single server.
+    /// Returns a suffix such as `, a cluster of 3`, or an empty string for a single server.
     pub(crate) fn cluster_note(&self) -> String {
         match self.others.len() {
             0 => String::new(),

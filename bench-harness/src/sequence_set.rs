@@ -6,8 +6,9 @@ use roaring::RoaringBitmap;
 use serde::{Deserialize, Serialize};
 use std::ops::{Deref, DerefMut, Range};
 
-/// Sequences of one publisher in one class of subjects. A full account can reject millions in a
-/// row, so they are kept in a bitmap. In JSON, the set is Roaring's portable format in base64.
+/// A set of one publisher's message sequences. An account that is out of storage can reject
+/// millions of consecutive messages, so the set is a compressed bitmap. In JSON, the set is
+/// Roaring's portable format in base64.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct SequenceSet(RoaringBitmap);

@@ -92,8 +92,8 @@ pub fn run(port: u16) -> io::Result<()> {
     }
 }
 
-/// Sends one message at a time to an echoing sink, and waits for the answer. Uses sockets, an epoll
-/// and a timer like the generator, and nothing else.
+/// Sends one message at a time to an echoing sink, and waits for its delivery. Returns the
+/// latencies. Uses sockets, an epoll and a timer like the generator, and nothing else.
 pub fn ping_pong(
     address: SocketAddr,
     count: u32,
@@ -110,6 +110,7 @@ pub fn ping_pong(
     let mut message = format!("PUB ping {payload}\r\n").into_bytes();
     message.resize(message.len() + payload, b'x');
     message.extend_from_slice(b"\r\n");
+    // The `MSG` line is as long as the `PUB` line, plus the SID.
     let answer = message.len() + b" 1".len();
     let mut buffer = vec![0; 64 << 10];
     let mut events = Events::with_capacity(8);
@@ -198,7 +199,7 @@ fn serve(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
         buffer.copy_within(taken..end, 0);
         kept = end - taken;
         if !deliveries.is_empty() {
-            // Remove clients that have disconnected.
+            // Deliver to all subscribers, and remove those that have disconnected.
             let mut subscribers = shared.subscribers();
             subscribers.retain_mut(|subscriber| subscriber.write_all(&deliveries).is_ok());
             deliveries.clear();
@@ -218,6 +219,8 @@ enum Frame<'a> {
     Other,
 }
 
+/// Parses one protocol operation, and returns it with its length. Returns `None` if it is
+/// incomplete.
 fn frame(received: &[u8]) -> Option<(usize, Frame<'_>)> {
     let end = memchr::memchr(b'\n', received)? + 1;
     let line = received[..end].trim_ascii_end();

@@ -1,10 +1,10 @@
 //! The stamp in the first 16 bytes of a payload: publisher, sequence, times, and a checksum of the
-//! payload.
+//! payload. Each publisher has one sequence per class (group of subjects).
 //!
 //! | bytes | contents |
 //! |---|---|
 //! | 0–4 | intended send time: nanoseconds of Unix time, modulo 2^40 (18 minutes) |
-//! | 5–7 | delay until the write: a float, exact up to 0.5 ms, then to 2 millionths |
+//! | 5–7 | delay until the write: a float, exact up to 0.5 ms, then within 2 ppm |
 //! | 8–11 | sequence of this publisher and class, wrapping |
 //! | 12–13 | publisher |
 //! | 14–15 | checksum |
@@ -69,7 +69,8 @@ impl Stamp {
         Some(stamp(first, second))
     }
 
-    /// The time since the message should have been sent, and since it was written.
+    /// Returns the corrected latency (since the intended send time) and the service latency (since
+    /// the write), in nanoseconds.
     #[inline]
     pub fn delays(&self, now_ns: u64) -> (u64, u64) {
         let corrected = now_ns.wrapping_sub(self.intended_ns) & TIME_MASK;

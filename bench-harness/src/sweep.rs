@@ -11,7 +11,7 @@ use crate::thresholds::Thresholds;
 const STEPS: u32 = 10;
 /// Number of bisection steps around the highest rate. Each costs one more run.
 const REFINEMENTS: u32 = 3;
-/// How often the rate is halved if even the first step misses the limit.
+/// How many times the rate is halved if even the first step misses the limit.
 const HALVINGS: u32 = 5;
 
 /// The result of one run. `Ok(None)` means that the user interrupted the sweep.
@@ -43,6 +43,7 @@ pub fn rates(
     }
     for &rate in given {
         search.step(rate);
+        // If the very first run failed, report its error instead of continuing.
         if let [only] = &search.points[..]
             && only.records.is_empty()
         {
@@ -71,7 +72,8 @@ impl RateSearch<'_> {
             return Err(format!("the run at saturation found {}", saturated.verdict));
         }
         let step = saturated.published.messages_per_s / f64::from(STEPS);
-        // A fixed rate can exceed the saturation rate, because requests then have no window.
+        // Continue up to twice the saturation rate. A fixed rate can exceed it, because requests at
+        // a fixed rate are not limited by a window.
         let mut overloads = 0;
         for number in 1..=2 * STEPS {
             let is_met = self.step(step * f64::from(number));

@@ -15,7 +15,7 @@ const RATE_SHARE_MIN: f64 = 0.95;
 /// The last deliveries may take this long without counting against the rate.
 const RATE_SLACK_S: f64 = 0.1;
 
-/// Limits for one run. Without any, a run passes if its verdict is clean.
+/// Limits for one run. Without any, a run passes if verification found no errors.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Thresholds {
     /// Applies to the [throughput](Record::throughput_per_s).
@@ -59,7 +59,8 @@ impl Thresholds {
     /// Describes each violated threshold. Empty if the run passes.
     pub fn violations(&self, record: &Record) -> Vec<String> {
         let mut violations = Vec::from_iter(self.verdict_violation(record));
-        // Messages that were never sent are missing from the latencies, which flatters them.
+        // Messages that were never sent are missing from the latencies, which makes the latencies
+        // look too good. So these limits also require that the rate was reached.
         let limits = [self.max_p99_ns, self.max_server_ns_per_message];
         if limits.iter().any(Option::is_some) {
             violations.extend(record.missed_rate());
@@ -73,8 +74,8 @@ impl Thresholds {
                 rate(min)
             ));
         }
-        // Messages without a reply have no latency. Above 1 % they determine the p99, which is then
-        // unknown.
+        // Messages without a reply have no latency. If they are more than 1 % of all messages, the
+        // p99 is unknown.
         let has_p99 = record.verdict.unanswered <= record.published.messages / 100;
         let latency = record.latency.as_ref().filter(|_| has_p99);
         let p99_ns = latency.map(|it| it.corrected.p99_ns as f64);
@@ -123,7 +124,7 @@ impl Verdict {
 }
 
 impl Record {
-    /// Deliveries or successful replies per second. If there are neither, publishes.
+    /// Deliveries or successful replies per second. If the run has neither, publishes per second.
     pub fn throughput_per_s(&self) -> f64 {
         let scenario = &self.scenario;
         let has_receivers = scenario.subscribers > 0 && self.role() != Some(Role::Publishers);

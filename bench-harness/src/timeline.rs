@@ -25,7 +25,7 @@ pub struct Counts {
     pub sent_bytes: u64,
     /// Successful replies: acks of a stream or an MQTT server, and responses to requests.
     pub acknowledged: u64,
-    /// Deliveries to subscribers. If a load has only replies, it counts the successful ones.
+    /// Deliveries to subscribers. In a request-reply load, the successful replies.
     pub delivered: u64,
     pub delivered_bytes: u64,
     /// Error replies, including "no responders".
@@ -159,7 +159,8 @@ pub fn totals(timeline: &[Interval]) -> Counts {
 /// Cuts the timeline at `end_s`, and adds what was counted afterwards to its last interval.
 ///
 /// A run notices its end only after waiting for missing deliveries. That wait is not part of the
-/// measurement. A short remainder is merged too, because its rates would be mostly noise.
+/// measurement. A last interval of less than half a second is also merged into the previous one,
+/// because its rates would be mostly noise.
 pub(crate) fn end_at(timeline: &mut Vec<Interval>, end_s: f64) {
     while let [.., previous, last] = &mut timeline[..]
         && last.start_s + 0.5 > end_s

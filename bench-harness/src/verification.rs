@@ -1,13 +1,13 @@
 //! Verifies that each receiver got all messages of each publisher, once and in order.
 //!
-//! - [`Track`] verifies one publisher at one subscriber that gets all messages of its class. Its
-//!   result is exact.
+//! - [`Track`] verifies one publisher at one subscriber that gets all messages of its class (group
+//!   of subjects). Its result is exact.
 //! - [`GroupTrack`] verifies one publisher at one member of a queue group. The members are summed
 //!   at the end. Losses alone or duplicates alone are counted exactly. If there are both, it finds
 //!   at least one of each.
-//! - [`OpenRequests`] verifies the responses to one requester. Its result is exact.
+//! - [`PendingRequests`] verifies the responses to one requester. Its result is exact.
 //!
-//! Sequences are 32 bits and wrap. Memory grows only with gaps, up to a limit. `note` is a *hot
+//! Sequences are 32 bits and wrap. Memory grows only with gaps, up to a limit. `record` is a *hot
 //! path*.
 //!
 //! The sequence of a damaged delivery is unknown, so it appears here as missing, and the caller
@@ -24,12 +24,13 @@ use std::ops::Range;
 pub struct Track {
     /// The next sequence in order, without wrapping.
     next: u64,
+    /// Allocated when the first sequence arrives out of order.
     trouble: Option<Box<Anomalies>>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Anomalies {
-    /// The skipped sequences, as half-open ranges from key to value.
+    /// The skipped sequences. Each entry is the half-open range `key..value`.
     gaps: BTreeMap<u64, u64>,
     /// Messages in gaps that were evicted because of `GAPS_MAX`.
     lost: u64,
@@ -83,7 +84,8 @@ impl Track {
         verdict.unexpected = self.next.saturating_sub(sent);
         if let Some(trouble) = &self.trouble {
             let gaps = trouble.gaps.iter().map(|(first, end)| end - first);
-            // A wrong sequence makes a gap of messages that were never sent.
+            // A sequence beyond `sent` opens a gap that includes messages that were never sent.
+            // Those are not lost.
             let beyond = trouble
                 .gaps
                 .iter()
@@ -206,7 +208,7 @@ impl GroupTrack {
                 verdict.duplicated = 1;
             }
         }
-        // A duplicate arrives after a higher sequence, too. It must not count twice.
+        // A duplicate was also counted as late. Subtract it, so that it does not count twice.
         verdict.disordered = self.late.saturating_sub(verdict.duplicated);
         verdict
     }
@@ -272,12 +274,12 @@ impl OpenRequests {
         true
     }
 
-    /// The number of requests without an answer.
+    /// The number of requests without a response.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The number of requests without an answer whose sequences are in `range`.
+    /// The number of requests without a response whose sequences are in `range`.
     pub fn count_within(&self, range: Range<u64>) -> u64 {
         let index = |sequence: u64| {
             let offset = sequence.saturating_sub(self.first);
@@ -319,7 +321,8 @@ pub fn add(whole: &mut Verdict, part: &Verdict) {
     whole.uncertain = whole.uncertain.saturating_add(*uncertain);
 }
 
-/// The sequence nearest to `near` that ends in these 32 bits. `None` if it would be negative.
+/// The sequence nearest to `reference` whose low 32 bits are `sequence`. `None` if it would be
+/// negative.
 #[inline]
 fn unwrapped(near: u64, sequence: u32) -> Option<u64> {
     #[expect(clippy::cast_possible_truncation, reason = "the sequence's own width")]

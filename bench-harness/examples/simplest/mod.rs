@@ -1,8 +1,8 @@
 //! The event loop and protocol parser shared by the two minimal reference servers.
 //!
-//! A single thread waits on epoll, reads each readable socket, passes the operations to a
-//! [`Service`], and writes once to each recipient. Clients are trusted: there are no limits and no
-//! authentication, and a client that does not read blocks the whole server.
+//! In each round, a single thread waits on epoll, reads each readable socket, passes the operations
+//! to a [`Service`], and writes once to each recipient. Clients are trusted: there are no limits
+//! and no authentication, and a client that does not read blocks the whole server.
 
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
@@ -36,8 +36,8 @@ pub(crate) trait Service {
         Ok(())
     }
 
-    /// Called at the end of a round. `may_pause` is set if a socket was drained and no client was
-    /// waiting for a PONG.
+    /// Called at the end of a round. `_may_sleep` says whether the server may sleep: a socket was
+    /// drained, and no client was waiting for a PONG.
     fn after_writing(&mut self, _may_pause: bool) {}
 }
 
@@ -87,6 +87,7 @@ pub(crate) fn serve(port: u16, service: impl Service) -> Result<(), Box<dyn Erro
     let mut events = Vec::with_capacity(1024);
     loop {
         events.clear();
+        // While the round is being extended, poll with a zero timeout instead of blocking.
         let timeout = server.service.wants_more().then(Timespec::default);
         let room = rustix::buffer::spare_capacity(&mut events);
         match epoll::wait(&poll, room, timeout.as_ref()) {
@@ -158,6 +159,7 @@ impl<S: Service> Server<S> {
                 | [b'H', b'P', b'U', b'B', b' ', words @ ..] => {
                     let subject = &words[..memchr::memchr(b' ', words).unwrap_or(0)];
                     let digits = words.rsplit(|byte| *byte == b' ').next().unwrap_or(words);
+                    // The offset of the end of the subject. The 2 is the length of the line's CRLF.
                     let rest = next - 2 - words.len() + subject.len();
                     let length = decimal(digits);
                     next += length + 2;
@@ -186,6 +188,7 @@ impl<S: Service> Server<S> {
     }
 }
 
+/// Parses ASCII digits without validating them. The low four bits of a digit are its value.
 pub(crate) fn decimal(digits: &[u8]) -> usize {
     digits
         .iter()

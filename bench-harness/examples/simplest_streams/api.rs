@@ -8,7 +8,7 @@ use crate::{Reply, Streams};
 use serde_json::{Value, json};
 
 impl Streams {
-    /// `request` is the subject after `$JS.API.`.
+    /// Handles an API request. `request` is the part of the subject after `$JS.API.`.
     pub(crate) fn request(
         &mut self,
         connection: usize,
@@ -27,6 +27,7 @@ impl Streams {
                 consumer.pull(connection, decimal(&batch[..digits]));
             }
         } else if let Some(rest) = request.strip_prefix(b"DIRECT.GET.") {
+            // Skip the stream's name.
             let subject = &rest[memchr::memchr(b'.', rest).map_or(0, |dot| dot + 1)..];
             if let Some(number) = self.stream_of(subject) {
                 let stream = &mut self.streams[number];
@@ -51,6 +52,8 @@ impl Streams {
         }
     }
 
+    /// Creates, describes or deletes a stream or consumer. Returns `None` if the request is
+    /// unsupported or its target does not exist.
     fn manage(&mut self, request: &str, body: &Value) -> Option<Value> {
         let (kind, rest) = request.split_once('.')?;
         let (verb, name) = rest.split_once('.')?;

@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::collections::VecDeque;
 
 pub(crate) struct Consumer {
-    /// `STREAM.CONSUMER`.
+    /// The qualified name, `STREAM.CONSUMER`.
     pub(crate) name: Vec<u8>,
     pub(crate) stream: usize,
     /// The prefix of a delivery's reply subject, up to the stream sequence.
@@ -107,6 +107,7 @@ impl Consumer {
                 if message.header_length > 0 {
                     put_number(out, message.header_length, b" ");
                 }
+                // The length excludes the body's trailing CRLF.
                 put_number(out, message.body.len() - 2, b"\r\n");
                 out.extend_from_slice(message.body);
             }
@@ -114,7 +115,7 @@ impl Consumer {
         }
     }
 
-    /// `subject` is the reply subject of a delivery.
+    /// Handles an ack. `subject` is the reply subject of the acknowledged delivery.
     #[inline]
     pub(crate) fn acknowledge(&mut self, subject: &[u8], stream: &mut Stream) {
         let mut numbers = subject[self.ack_front.len()..]
@@ -123,6 +124,7 @@ impl Consumer {
         let (Some(sequence), Some(delivery)) = (numbers.next(), numbers.next()) else {
             return;
         };
+        // The last element of `ack_pending` belongs to delivery number `self.delivered`.
         let place = (delivery + self.waits.len()).checked_sub(self.delivered + 1);
         let waits = place.and_then(|place| self.waits.get_mut(place));
         if waits.is_some_and(std::mem::take) && stream.is_work_queue {

@@ -54,7 +54,7 @@ impl Log {
         })
     }
 
-    /// Returns the position of the message.
+    /// Appends a message, and returns its byte offset in the log.
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "a message fits a segment")]
     pub(crate) fn append(&mut self, message: &Message<'_>) -> usize {

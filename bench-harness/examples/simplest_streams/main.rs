@@ -98,6 +98,7 @@ impl Service for Streams {
         } else {
             (publish.options, 0)
         };
+        // Strip the leading space. A message without a reply subject is ignored.
         let Some(reply) = reply.get(1..) else {
             return;
         };
@@ -127,6 +128,7 @@ impl Service for Streams {
     }
 
     fn wants_more(&self) -> bool {
+        // Extend the round only if the file log has unflushed bytes, and is below the limit.
         (1..ROUND_BYTES_MAX).contains(&self.logs[1].unflushed())
     }
 
@@ -142,6 +144,8 @@ impl Service for Streams {
 }
 
 impl Streams {
+    /// Returns the index of the stream that stores `subject`. Tries the most recently used stream
+    /// first.
     fn stream_of(&mut self, subject: &[u8]) -> Option<usize> {
         if !subject.starts_with(&self.streams.get(self.last_stream)?.front) {
             let ends = memchr::memrchr_iter(b'.', subject).map(|dot| dot + 1);
@@ -183,6 +187,7 @@ fn put(out: &mut Vec<u8>, parts: &[&[u8]]) {
     }
 }
 
+/// Appends `number` in decimal, followed by `end`.
 #[inline(always)]
 fn put_number(out: &mut Vec<u8>, number: usize, end: &[u8]) {
     put(out, &[itoa::Buffer::new().format(number).as_bytes(), end]);

@@ -1,4 +1,5 @@
-//! A stream: the positions of its messages in the log, their ids, and the values of a bucket.
+//! A stream: the positions of its messages in the log, their deduplication ids and, for a key-value
+//! bucket, each key's latest message.
 
 use crate::log::{Log, Message};
 use crate::{Map, Reply, put, put_number};
@@ -79,6 +80,8 @@ impl Stream {
             let hash = self.ids.hasher().hash_one(header);
             let first = *self.ids.entry(hash).or_insert(sequence);
             let is_equal = |earlier: Message<'_>| earlier.body.starts_with(header);
+            // Compare the headers to rule out a hash collision, unless the first message was
+            // removed.
             if first != sequence && self.message(log, first).is_none_or(is_equal) {
                 let first = digits.format(first).as_bytes();
                 return reply.send(&[&self.ack_front, first, b",\"duplicate\":true}"]);

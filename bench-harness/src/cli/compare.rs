@@ -36,7 +36,8 @@ const ROUTED: &str = "routed";
 const REPLICATED: &str = "replicated";
 /// The name of the server that `--baseline` adds.
 const BASELINE: &str = "baseline";
-/// Defaults for `--max-pairs`.
+/// Defaults for `--max-pairs`, without and with `--max-regression`. A "pair" is one round, in which
+/// each server runs once.
 const PAIRS_MAX: usize = 10;
 const PAIRS_MAX_GATED: usize = 30;
 
@@ -172,8 +173,9 @@ impl Arguments {
         self.links.size(self.cluster)
     }
 
-    /// Returns the cores to pin the servers to. The regression gate pins by default: a server that
-    /// the kernel migrates on and off the generator's cores is too noisy.
+    /// Returns the cores to pin the servers to. With `--max-regression`, servers are pinned by
+    /// default. Otherwise the kernel would move them on and off the generator's cores, which makes
+    /// the results too noisy.
     fn server_cores(&self) -> Vec<usize> {
         let has_chosen = !self.choice.pin_server.is_empty() || self.generator.has_cores();
         if self.max_regression.is_some() && !has_chosen {
@@ -260,6 +262,8 @@ impl Arguments {
         Ok(servers)
     }
 
+    /// Builds the regression gate, which fails the comparison if the first server is too slow.
+    /// Returns `None` without `--max-regression`.
     fn gate(&self, servers: &[Server], scenarios: &[Scenario]) -> Result<Option<Gate>, Failure> {
         let is_known = |name: &&String| scenarios.iter().any(|it| it.name == **name);
         if let Some(name) = self.accept.iter().find(|name| !is_known(name)) {
@@ -268,6 +272,7 @@ impl Arguments {
             )));
         }
         let against = match self.baseline {
+            // The baseline directly follows the first server.
             Some(_) => &servers[1..2],
             None => &servers[1..],
         };
@@ -352,6 +357,7 @@ struct Sites<'a> {
 }
 
 impl Sites<'_> {
+    /// Starts the servers for one run, or attaches to the running ones.
     fn site(&self, server: &Server, scenario: &Scenario) -> Result<Site, Failure> {
         let arguments = self.arguments;
         if let Some((name, target)) = self.running.iter().find(|(name, _)| *name == server.name) {

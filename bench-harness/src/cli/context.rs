@@ -39,6 +39,7 @@ impl Context {
         };
         let fault = |text: String| failure(format!("context {name} ({}): {text}", path.display()));
         let text = fs::read_to_string(&path).map_err(|error| fault(error.to_string()))?;
+        // Skip a byte order mark, if there is one.
         let context: Context = serde_json::from_str(text.trim_start_matches('\u{feff}'))
             .map_err(|error| fault(error.to_string()))?;
         if !context.socks_proxy.is_empty() {

@@ -81,6 +81,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     })
 }
 
+/// Formats the report for the terminal.
 fn text(server: &str, replicas: u16, report: &Report) -> String {
     let mut ready_ns = report.ready_ns.clone();
     ready_ns.sort_unstable();

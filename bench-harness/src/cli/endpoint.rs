@@ -1,4 +1,4 @@
-//! Turns the URLs or the context of running servers into a [`Target`].
+//! Turns the URLs or the `nats` CLI context of running servers into a [`Target`].
 
 use super::context::{self, Context};
 use super::login::{Login, literal_subject};
@@ -87,14 +87,15 @@ impl Endpoint {
         self.login.credentials(None, Protocol::Nats)
     }
 
-    /// Resolves and probes the running servers. With `is_spread` or a context's URLs, any subset
-    /// will do, so unreachable servers are skipped with a warning.
+    /// Resolves and probes the running servers. Unreachable servers are skipped with a warning if
+    /// clients are spread over all servers (`is_spread`), or if the URLs come from a context.
     pub(super) fn target(&self, is_spread: bool) -> Result<Target, Failure> {
         let context = match &self.context {
             Some(name) => Context::read(name)?,
             None => Context::default(),
         };
         let login = self.login.with_context(&context);
+        // Without `--spread`, explicit URLs have fixed roles, so none can be skipped.
         let needs_all = !is_spread && !self.server.is_empty();
         let mut servers = Vec::new();
         let mut down = Vec::new();
@@ -206,7 +207,7 @@ impl<'a> Url<'a> {
     }
 
     /// Selects the first address that accepts a connection, and turns on TLS if the server requires
-    /// it. Returns `false` if no address does.
+    /// it. Returns `false` if no address accepts a connection.
     fn probe(&self, target: &mut Target, login: &Login) -> Result<bool, Failure> {
         for address in &self.addresses {
             let Address::Port(socket_address) = address else {

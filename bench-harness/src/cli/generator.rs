@@ -52,6 +52,7 @@ impl FromStr for Cores {
     }
 }
 
+/// Parses the value of `--reconnect-wait`, which may be zero.
 fn wait(text: &str) -> Result<Duration, String> {
     let Written(Seconds(seconds)) = text.parse()?;
     let wait = Duration::try_from_secs_f64(seconds).ok();
@@ -59,6 +60,7 @@ fn wait(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "use a time between 0 and 24h".to_owned())
 }
 
+/// Parses the value of `--timeout`, which must not be zero.
 fn timeout(text: &str) -> Result<Duration, String> {
     match wait(text)? {
         Duration::ZERO => Err("use a time above 0".to_owned()),

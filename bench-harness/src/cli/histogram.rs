@@ -38,6 +38,7 @@ fn buckets(histogram: &Histogram<u64>) -> Vec<Bucket> {
     for value in histogram.iter_recorded() {
         while value.value_iterated_to() >= below_ns {
             below_ns = limits.next().expect("a histogram ends at about an hour");
+            // Omit the empty buckets before the smallest value.
             if !buckets.is_empty() || value.value_iterated_to() < below_ns {
                 buckets.push(Bucket { below_ns, count: 0 });
             }
@@ -53,7 +54,8 @@ fn buckets(histogram: &Histogram<u64>) -> Vec<Bucket> {
     buckets.chunks(per_row).map(merged).collect()
 }
 
-/// Rounds up, so that a single outlier is visible.
+/// Draws a bar with a resolution of one eighth of a column. The length is rounded up, so that a
+/// single outlier is visible.
 fn bar(count: u64, fullest: u64) -> String {
     let eighths = (count * BAR_COLUMNS * 8).div_ceil(fullest);
     let eighths = usize::try_from(eighths).expect("no bucket is fuller than the fullest");

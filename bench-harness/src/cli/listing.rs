@@ -47,6 +47,7 @@ pub(super) fn scenarios(arguments: &ScenarioArguments) -> Result<ExitCode, Failu
     Ok(ExitCode::SUCCESS)
 }
 
+/// Reads the scenario file at `path`, or returns the built-in scenarios.
 pub(super) fn read(path: Option<&PathBuf>) -> Result<ScenarioFile, Failure> {
     match path {
         Some(path) => Ok(ScenarioFile::read(path)?),

@@ -44,7 +44,8 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// Fills in unset options from the context.
+    /// Fills in unset options from a `nats` CLI context. Its credentials are used only if the
+    /// options specify no user, token or key.
     pub(super) fn with_context(&self, context: &Context) -> Login {
         let mut login = self.clone();
         let has_name = self.user.is_some() || self.token.is_some();
@@ -79,7 +80,8 @@ impl Login {
         literal_subject("the JetStream API prefix", prefix)
     }
 
-    /// `userinfo` is the part of a URL before the `@`. Options take precedence over it.
+    /// Returns the credentials to log in with. `userinfo` is the part of a URL before the `@`.
+    /// Options take precedence over it.
     pub(super) fn credentials(
         &self,
         userinfo: Option<&str>,
@@ -104,6 +106,7 @@ impl Login {
         credentials.user = self.user.clone().or(credentials.user);
         credentials.password = self.password.clone().or(credentials.password);
         credentials.token = self.token.clone().or(credentials.token);
+        // In NATS, a user name without a password is also used as the token.
         if protocol == Protocol::Nats && credentials.password.is_none() {
             credentials.token = credentials.token.or_else(|| self.user.clone());
         }

@@ -8,8 +8,8 @@ use crate::report::quantity::{bytes, cores, count, plain, rate, seconds, time};
 use crate::report::{threads, timeline};
 use crate::scenario::{Exchange, Work};
 
-/// Formats the full result. `pids` are the server processes. `is_tolerated` is set if the verdict
-/// is within the user's error limit.
+/// Formats the full result. `pids` are the server processes. `is_tolerated` is set if the
+/// verification failures are within the user's error limit.
 pub(super) fn text(
     record: &Record,
     histograms: Option<&Histograms>,

@@ -1,4 +1,4 @@
-//! Result files. They are opened before the run, so that a wrong path does not waste it.
+//! Result files. They are opened before the run, so that a wrong path does not waste a run.
 
 use super::{Failure, failure, open_result_file, print, publish};
 use crate::atomic_file::AtomicFile;

@@ -1,11 +1,11 @@
-//! The progress line, which shows the last interval of the timeline. On a terminal it is rewritten
-//! in place. Otherwise one line per second is printed, if requested.
+//! The progress line, which shows the statistics of the run's most recent interval. On a terminal
+//! it is rewritten in place. Otherwise one line per second is printed, if requested.
 
 use crate::load::{Phase, Progress};
 use crate::report::{quantity, timeline};
 use std::io::{self, IsTerminal, Write};
 
-/// Writes to standard error. Dropping it clears the line.
+/// A progress line on standard error. Dropping the value clears the line.
 #[derive(Debug)]
 pub(super) struct ProgressLine {
     style: Style,
@@ -48,6 +48,7 @@ impl ProgressLine {
         // A failure to print progress must not fail the run.
         let mut out = io::stderr().lock();
         if self.style == Style::InPlace {
+            // Move to the start of the line, and erase it.
             let _ = write!(out, "\r\x1b[K{text}");
             self.is_showing = true;
         } else {

@@ -97,6 +97,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let aborted = record.aborted.as_ref().map(|reason| site.with_log(reason));
     drop(site);
     let published = drafts.publish(&text, record, histograms);
+    // If the run was aborted, report that rather than a write error.
     aborted.map_or(published, Err)?;
     Ok(arguments.limits.judge(record))
 }
@@ -124,7 +125,7 @@ pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
 }
 
 impl Limits {
-    /// Whether the verdict is clean, or within `--max-errors`.
+    /// Whether verification found no errors, or no more than `--max-errors` allows.
     fn tolerates(&self, record: &Record) -> bool {
         let thresholds = Thresholds {
             max_errors: self.max_errors,

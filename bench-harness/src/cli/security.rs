@@ -29,7 +29,7 @@ pub(super) struct Security {
 }
 
 impl Security {
-    /// Fills in unset options from the context.
+    /// Fills in unset options from a `nats` CLI context.
     pub(super) fn with_context(&self, context: &Context) -> Security {
         let either =
             |own: &Option<PathBuf>, setting| own.clone().or_else(|| context::file(setting));
@@ -43,7 +43,7 @@ impl Security {
     }
 
     /// Returns the TLS configuration, if the options or the URL scheme (`is_secure`) request TLS.
-    /// `place` is the host, with or without its port.
+    /// `authority` is the host, with or without its port.
     pub(super) fn wanted(&self, is_secure: bool, place: &str) -> Result<Option<Tls>, Failure> {
         let is_wanted = is_secure
             || self.tls
@@ -100,7 +100,7 @@ fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, Failure> {
         .map_err(|error| failure(format!("{}: {error}", file.display())))
 }
 
-/// The host without port and brackets.
+/// Returns the host of `authority`, without its port and without the brackets of an IPv6 address.
 fn host(place: &str) -> &str {
     let place = place.trim_end_matches('/');
     let host = match place.rsplit_once(':') {

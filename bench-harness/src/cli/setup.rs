@@ -90,6 +90,8 @@ impl Setup {
         Ok(scenario)
     }
 
+    /// Returns the selected scenario, before the options are applied. The default scenario is
+    /// renamed to "custom" if `is_customized` is set.
     fn named_scenario(&self, is_changed: bool) -> Result<Scenario, Failure> {
         if let Some(name) = &self.scenario {
             return Ok(listing::read(self.file.as_ref())?.named(name)?.clone());
@@ -120,7 +122,8 @@ impl Setup {
         self.generator.settings(self.start.is_some(), Vec::new())
     }
 
-    /// Starts the server with `flags` before the user's own, or finds the running one.
+    /// Starts the servers under test, or attaches to running ones. A started server gets `flags`,
+    /// followed by the user's own flags.
     pub(super) fn site(
         &self,
         scenario: &Scenario,

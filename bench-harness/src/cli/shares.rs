@@ -1,4 +1,5 @@
-//! `shares`: the busiest thread's share under each kind of load, with several numbers of shards.
+//! `shares`: measures the busiest thread's share of a server's CPU time under each kind of load,
+//! with several numbers of shards.
 
 use super::choice::Choice;
 use super::output::Place;
@@ -134,7 +135,8 @@ impl Arguments {
     }
 
     fn servers(&self) -> Result<Vec<Server>, Failure> {
-        // Any server that can be a hub has the arguments for passing a configuration file.
+        // `Topology::Leaf` only serves to check that each server accepts a configuration file,
+        // which any server that can be a hub does.
         let mut servers = self
             .choice
             .sides(&self.first, &self.against, 1, Topology::Leaf)?;
@@ -147,6 +149,7 @@ impl Arguments {
                 binary: self.baseline.clone(),
                 ..servers[0].clone()
             };
+            // Fail early if the executable is missing.
             baseline.program()?;
             servers.insert(1, baseline);
         }

@@ -33,10 +33,11 @@ pub(super) fn stop_flag() -> io::Result<Arc<AtomicBool>> {
     Ok(stop)
 }
 
-/// Whether the program runs under `nohup`.
+/// Whether `SIGHUP` is ignored, as it is under `nohup`.
 fn is_hangup_ignored() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+    // Bit `n - 1` of the mask is set if signal `n` is ignored.
     mask.is_some_and(|mask| mask & 1 << (SIGHUP - 1) != 0)
 }

@@ -51,7 +51,8 @@ impl Site {
         }
     }
 
-    /// Runs the scenario. An error includes a started server's output, which usually explains it.
+    /// Runs the scenario. If the generator started the server, an error includes the server's
+    /// output, which usually explains the failure.
     pub(super) fn measure(
         &self,
         scenario: &Scenario,
@@ -96,8 +97,8 @@ impl Site {
     }
 }
 
-/// Returns the local PIDs of all servers. Returns none if any is missing, because the cost of a
-/// partial cluster would be misleading.
+/// Returns the local PIDs of all servers. Returns an empty list if any PID cannot be found, because
+/// the cost of a partial cluster would be misleading.
 pub(super) fn server_processes(target: &Target) -> Vec<u32> {
     let is_server = |pid: &u32| {
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();

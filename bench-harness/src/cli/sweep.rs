@@ -137,7 +137,8 @@ fn text(sweep: &Sweep) -> String {
     format!("{}{server}\n\n{table}\n{conclusion}\n", sweep.scenario.name)
 }
 
-/// A rate sweep is meant to overload the server, so it may leave messages unanswered at some rates.
+/// Returns the exit code. A rate sweep is meant to overload the server, so unanswered messages at
+/// some rates do not fail it.
 fn exit_code(sweep: &Sweep) -> ExitCode {
     let is_answered = match sweep.sweep {
         SweepKind::Rate => sweep.highest_per_s.is_some(),
@@ -233,6 +234,7 @@ impl Steps<'_> {
         sweep::shards(&counts, rounds.into(), cpus, &mut step).map_err(failure)
     }
 
+    /// Runs one step of the sweep. Returns `Ok(None)` if the user interrupted it.
     fn attempt(&mut self, site: Result<Site, Failure>, scenario: &Scenario) -> Attempt {
         let record = site.and_then(|site| {
             site.complete_run(scenario, &self.settings, &mut self.line, self.stop)
@@ -256,6 +258,7 @@ impl Steps<'_> {
                 0 => Machine::here().processors as usize,
                 pinned => pinned,
             },
+            // Count only the load threads that may compete for the server's cores.
             load_threads: if is_separate { 0 } else { load_threads },
             per_core: if smt.trim() == "1" { 2 } else { 1 },
         })

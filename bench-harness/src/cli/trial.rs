@@ -1,5 +1,6 @@
-//! The trial commands: `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt`, `streaming` and
-//! `order`. The servers under comparison alternate, and each trial gets fresh processes.
+//! The commands that run trials (special-purpose experiments): `storm`, `failover`, `idle`,
+//! `leaves`, `outage`, `mqtt`, `streaming` and `order`. The servers under comparison alternate, and
+//! each trial gets fresh processes.
 
 use super::choice::{Choice, Links, cluster_size, replicas};
 use super::output::Place;
@@ -27,8 +28,8 @@ const STREAMS_MAX: u32 = 1_000_000;
 /// Maximum of `--leaves`. Each leaf node needs its own port on 127.0.0.1.
 const LEAVES_MAX: u32 = 25_000;
 const MQTT_COUNT_MAX: u32 = 1_000_000;
-/// Maximum of `streaming --count`. A channel keeps a million messages by default, and the trial
-/// adds two.
+/// Maximum of `streaming --count`. A NATS Streaming channel keeps a million messages by default,
+/// and the trial publishes two messages beyond the count.
 const STREAMING_COUNT_MAX: u32 = 999_000;
 /// Maximum of the counts of `order`. The generator needs about 30 bytes per message and 80 per key.
 const ORDER_COUNT_MAX: u32 = 10_000_000;
@@ -406,6 +407,7 @@ pub(super) fn time(text: &str) -> Result<Duration, String> {
     Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
 }
 
+/// Parses a count between 1 and `max`. `hint` is the error message for a count outside that range.
 pub(super) fn count(text: &str, greatest: u32, advice: &str) -> Result<u32, String> {
     let Written(Count(count)) = text.parse()?;
     let count = u32::try_from(count).ok();

@@ -1,6 +1,8 @@
-//! The regression gate: decides from a case's rounds whether the first server has become slower.
+//! The regression gate: decides from the rounds of a case (one scenario at one load) whether the
+//! first server has become slower.
 //!
-//! Each metric is judged by its ratios so far. An undecided metric triggers another round:
+//! Each metric is judged by its ratios between the two servers, one per round so far. An undecided
+//! metric triggers another round:
 //!
 //! | the metric is | if |
 //! |---|---|
@@ -8,9 +10,10 @@
 //! | within the threshold | its entire 95 % interval is within the threshold |
 //! | undecided | otherwise |
 //!
-//! The first level is strict because a job checks dozens of metrics after each of many rounds, and
-//! any of those checks could raise a false alarm. After the last round only one check remains, so a
-//! metric whose entire 99 % interval is beyond the threshold then also counts as regressed.
+//! The 99.99 % level is so strict because a comparison checks dozens of metrics after each of many
+//! rounds, and any of those checks could raise a false alarm. After the last round only one check
+//! remains, so a metric whose entire 99 % interval is beyond the threshold then also counts as
+//! regressed.
 
 use super::ratios::each_round;
 use super::statistics::{Estimate, REPORTED};
@@ -108,6 +111,8 @@ impl Gate {
     }
 
     fn outcome(&self, estimate: Estimate, is_last: bool) -> Outcome {
+        // A ratio above 1 means that the first server is better, so a regression is a ratio below
+        // this.
         let limit = 1.0 / (1.0 + self.max_regression);
         let is_certain = estimate.interval(REGRESSED_CONFIDENCE).high < 1.0
             || is_last && estimate.interval(REPORTED).high < limit;

@@ -10,7 +10,8 @@
 //! | `table` | the result as text |
 //!
 //! - A round runs every server once. Every second round runs in reverse order. Incomplete rounds
-//!   are discarded. A case gets more rounds while its result is inconclusive, up to a limit.
+//!   are discarded. A case (one scenario at one load level) gets more rounds while its result is
+//!   inconclusive, up to a limit.
 //! - A server has no ratios in a scenario that it does not support, or in which it failed or lost
 //!   messages. A warning gives the reason.
 //! - A [`Runner`] runs the servers. This module starts no process and reads no clock.
@@ -35,8 +36,8 @@ pub use table::text;
 
 /// Minimum number of rounds for useful confidence intervals.
 pub const PAIRS_MIN: usize = 5;
-/// Without a gate, a result is conclusive once it is significant, or known to be within this
-/// factor.
+/// Without a regression gate, a result is conclusive once the servers differ significantly, or are
+/// known to differ by less than this factor.
 const PRECISION: f64 = 1.05;
 
 /// The settings of a comparison.
@@ -173,6 +174,7 @@ impl Work<'_> {
             return;
         }
         let able: Vec<usize> = saturation.keys().copied().collect();
+        // A comparison needs the first server (index 0) and at least one other.
         if able.len() < 2 || able.first() != Some(&0) {
             return;
         }

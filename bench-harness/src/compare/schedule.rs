@@ -11,7 +11,7 @@ pub(crate) fn turns(round: usize, servers: &[usize]) -> Vec<usize> {
 }
 
 /// Returns half of the slowest server's publish rate at saturation, rounded down to two significant
-/// digits.
+/// digits. Returns `None` if that is below one message per second.
 pub(crate) fn shared_rate(saturation_per_s: impl IntoIterator<Item = f64>) -> Option<f64> {
     let slowest = saturation_per_s.into_iter().reduce(f64::min)?;
     let half = slowest / 2.0;

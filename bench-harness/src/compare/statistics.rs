@@ -3,14 +3,14 @@
 //! Each round gives one ratio, of two runs that were seconds apart. Pairing them cancels the slow
 //! drift of a shared machine, which an unpaired test would count as noise. The interval is
 //! Student's t interval on the logarithms of the ratios. One run that a noisy neighbour has ruined
-//! would widen it a lot, so up to a quarter of the ratios is trimmed at each end, and the variance
-//! is winsorized to match (Tukey and McLaughlin).
+//! would widen the interval a lot, so up to a quarter of the ratios is trimmed at each end, and the
+//! variance is winsorized to match (Tukey and McLaughlin).
 
 use crate::record::{Interval, Spread};
 use distrs::StudentsT;
 
-/// The confidence level of reports. A table has dozens of cells, so 95 % would colour one by
-/// chance.
+/// The confidence level of reports. A table has dozens of cells, so at 95 % some cell would be
+/// marked as significant by chance.
 pub(crate) const REPORTED: f64 = 0.99;
 
 /// The trimmed mean of log ratios, with its standard error.
@@ -49,6 +49,7 @@ impl Estimate {
 
     /// The two-sided interval at this confidence level, such as 0.99.
     pub(crate) fn interval(&self, level: f64) -> Interval {
+        // `ppf` is the inverse CDF. A two-sided interval needs the quantile `(1 + level) / 2`.
         let quantile = StudentsT::ppf(f64::midpoint(level, 1.0), self.degrees_of_freedom);
         let half_width = quantile * self.standard_error;
         Interval {

@@ -1,4 +1,5 @@
-//! Formats a comparison for the terminal: the metrics of each case, then a summary.
+//! Formats a comparison for the terminal: the metrics of each case (one scenario at one load
+//! level), then a summary.
 
 use crate::columns::{Row, align, row};
 use crate::record::{Case, Comparison, Finding, Ratios, Record, Spread};
@@ -193,6 +194,7 @@ fn summary(cases: &[Case], first: &str, other: &str) -> String {
         };
         let records = of(case, first);
         let mut row = vec![title(case)];
+        // CPU time and the two latencies, without throughput and memory.
         for figure in FIGURES.iter().skip(1).take(3) {
             let difference = figure.difference(ratios);
             row.push(median(&records, figure));

@@ -53,7 +53,7 @@ fn ratio(bytes: u64, operations: u64) -> Option<f64> {
     (operations > 0).then(|| bytes as f64 / operations as f64)
 }
 
-/// Counts the calls of one process while it is enabled.
+/// Counts the system calls of one process between the start and the end of the measurement.
 #[derive(Debug)]
 pub struct CallCounter {
     perf: Child,
@@ -88,6 +88,7 @@ impl CallCounter {
             bytes_before: None,
             bytes: None,
         };
+        // Check that `perf` has started and responds.
         counter
             .send_command("ping")
             .map_err(|_| counter.perf_error())?;
@@ -210,6 +211,8 @@ fn count_of(text: &str, event: &str) -> Option<u64> {
     })
 }
 
+/// Sums the byte counters of the established TCP connections on local port `port`, as reported by
+/// `ss`.
 fn connection_bytes(port: u16) -> Option<Bytes> {
     let output = Command::new("ss")
         .args([

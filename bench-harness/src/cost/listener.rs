@@ -44,6 +44,7 @@ fn listening_at_port(address: SocketAddr) -> Option<u32> {
 /// Whether the address is local. A remote server must not be confused with a local process that
 /// listens on the same port.
 fn is_local_address(address: IpAddr) -> bool {
+    // Only a local address can be bound.
     UdpSocket::bind((address, 0)).is_ok()
 }
 
@@ -55,6 +56,7 @@ fn listening_inodes(table: &str, port: u16) -> Vec<u64> {
         .skip(1)
         .filter_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
+            // Column 1 is the local address, column 3 the TCP state, and column 9 the inode.
             let (_, hexadecimal) = fields.get(1)?.rsplit_once(':')?;
             let is_it =
                 *fields.get(3)? == LISTENING && u16::from_str_radix(hexadecimal, 16).ok()? == port;

@@ -39,6 +39,7 @@ impl ProcessMonitor {
         // Fails early if the process cannot be read.
         Usage::read(&directory)?;
         let memory_before_bytes = resident_bytes(&directory)?;
+        // Writing 5 to `clear_refs` resets the peak RSS (`VmHWM`).
         let is_peak_ours = fs::write(directory.join("clear_refs"), "5").is_ok();
         Ok(ProcessMonitor {
             directory,
@@ -78,7 +79,8 @@ impl ProcessMonitor {
         }
     }
 
-    /// The cost of `messages`, with the system calls if they were counted.
+    /// Returns the server's cost for a run with `messages` messages, with the system calls if they
+    /// were counted.
     pub fn cost(&self, messages: u64, calls: Option<&Calls>) -> Option<ServerCost> {
         let begun = self.begun.as_ref()?;
         let ended = self.ended.as_ref()?;
@@ -119,6 +121,7 @@ impl ServerCost {
         } else {
             self
         };
+        // The larger share, or `None` unless both shares are known.
         let busiest_thread =
             (self.busiest_thread.and(other.busiest_thread)).and(worse.busiest_thread);
         ServerCost {
@@ -188,9 +191,9 @@ impl Usage {
         })
     }
 
-    /// Returns the usage since `begun`. The exact sum of the thread clocks is split into user and
-    /// system time in proportion to the ticks. If a thread has exited, its clock is gone, and only
-    /// the ticks are used.
+    /// Returns the usage since `start`. The total CPU time comes from the per-thread clocks, which
+    /// are exact. It is split into user and system time in proportion to the coarser tick counts.
+    /// If a thread has exited, its clock is gone, and only the ticks are used.
     fn since(&self, begun: &Usage) -> Spent {
         let user_ns = ticks_to_ns(self.user_ticks.saturating_sub(begun.user_ticks));
         let system_ns = ticks_to_ns(self.system_ticks.saturating_sub(begun.system_ticks));
@@ -232,7 +235,8 @@ impl Usage {
     }
 }
 
-/// Returns the busiest thread's share of the CPU time of the threads selected by `counts`.
+/// Returns the busiest thread's share of the CPU time of the threads selected by `filter`. Returns
+/// `None` if fewer than two are selected, or if they used no CPU time.
 fn busiest_share(threads: &[ThreadCost], counts: fn(&ThreadCost) -> bool) -> Option<f64> {
     let counted = threads.iter().filter(|thread| counts(thread));
     let spent_ns: Vec<u64> = counted.map(|thread| thread.cpu_ns).collect();
@@ -275,7 +279,7 @@ fn ticks_to_ns(ticks: u64) -> u64 {
     ticks * (1_000_000_000 / per_s)
 }
 
-/// Splits `total` in the ratio `one : other`, or in half if both are 0.
+/// Splits `total` in the ratio `left : right`, or in half if both are 0.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

@@ -1,5 +1,5 @@
 //! Records what each publisher sent and the server acknowledged, and checks the stream against that
-//! record.
+//! record. A message's *number* is assigned by its publisher, and its *sequence* by the stream.
 
 use crate::load::jetstream::Stored;
 use crate::record::Verdict;
@@ -29,7 +29,7 @@ impl Ledger {
         self.first + self.sequences.len() as u64
     }
 
-    /// Adds a message.
+    /// Records a new message, which has no ack yet.
     pub(crate) fn add(&mut self) {
         self.sequences.push(0);
     }
@@ -80,8 +80,8 @@ pub(crate) struct Comparison<'a, 'b> {
     found: Vec<Vec<bool>>,
     /// Per publisher, one past the highest index found so far.
     above: Vec<usize>,
-    /// Reordering tolerance: a message may follow a later one that is fewer than this many numbers
-    /// ahead.
+    /// Reordering tolerance: a message may be stored after one with a higher number, if the two
+    /// numbers differ by less than this.
     overtaking: usize,
     verdict: Verdict,
     examples: Vec<String>,
@@ -120,7 +120,7 @@ impl<'a, 'b> Comparison<'a, 'b> {
         };
         let publisher = usize::from(stamp.publisher);
         let place = self.ledgers.get(publisher).and_then(|ledger| {
-            // The stamp holds the low 32 bits of the number.
+            // The stamp (the header in the payload) holds the low 32 bits of the message number.
             #[expect(clippy::cast_possible_truncation, reason = "wraps as the stamp does")]
             let place = stamp.sequence.wrapping_sub(ledger.first as u32) as usize;
             (place < ledger.sequences.len()).then_some(place)

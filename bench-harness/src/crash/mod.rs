@@ -243,8 +243,8 @@ impl Killer<'_> {
         self.report.kills += 1;
         self.report.victims[victim as usize] += 1;
         let has_majority = 2 * positions.len() < usize::from(self.plan.replicas);
-        // Half of the time, the load resumes first. Otherwise the server returns during the
-        // election.
+        // Half of the time, wait for acks to resume before the restart. Otherwise the killed server
+        // comes back during the election.
         if has_majority && self.rng.below(2) == 0 {
             self.load_for_a_while();
         }
@@ -272,6 +272,7 @@ impl Killer<'_> {
         }
     }
 
+    /// Returns the indexes in `cluster.servers` of the servers to kill.
     fn positions(&mut self, victim: Victim) -> Result<Vec<usize>, Box<dyn Error>> {
         let count = usize::from(self.plan.replicas);
         let after_leader = match victim {
@@ -330,6 +331,8 @@ impl Killer<'_> {
         }
     }
 
+    /// Returns `Ok(Some(description))` if the stream is inconsistent, and `Err` if a request
+    /// failed.
     fn quick_faults(&self, highest: u64) -> Result<Option<String>, LoadError> {
         let mut api = Api::open(&self.shared.target)?;
         if self.plan.replicas > 1 {
@@ -367,7 +370,8 @@ impl Killer<'_> {
         })
     }
 
-    /// Lets the publishers finish, and compares the whole stream.
+    /// Pauses the publishers, waits for their outstanding acks, and compares the whole stream with
+    /// their ledgers.
     fn compare(&mut self) {
         self.shared.is_paused.store(true, Relaxed);
         if let Err(error) = self.compare_paused() {
@@ -442,7 +446,8 @@ impl Killer<'_> {
         })
     }
 
-    /// Returns the number of messages acknowledged since the run began.
+    /// Returns the number of messages acknowledged since the run began, and stores it in the
+    /// report.
     fn acknowledged(&mut self) -> u64 {
         let open = (0..self.shared.ledgers.len()).map(|index| self.shared.ledger(index).open());
         let sum: u64 = open.sum();
@@ -469,7 +474,7 @@ fn is_sound(answer: &Value) -> bool {
 
 fn config(replicas: u16) -> Value {
     let mut config = replicas::config(STREAM, replicas);
-    // Longer than any downtime, so that no message is stored twice.
+    // 120 s, in nanoseconds. This is longer than any downtime, so that no message is stored twice.
     config["duplicate_window"] = json!(120_000_000_000_u64);
     config
 }

@@ -19,7 +19,7 @@ pub(super) struct Shared {
     pub(super) subject: String,
     pub(super) window: u64,
     pub(super) payload_bytes: usize,
-    /// One per publisher.
+    /// One record of sent and acknowledged messages per publisher.
     pub(super) ledgers: Vec<Mutex<Ledger>>,
     /// While set, publishers send no new messages, but keep retrying until all are acknowledged.
     pub(super) is_paused: AtomicBool,
@@ -89,6 +89,7 @@ impl Shared {
                     Answer::Refused(_) => has_failed = true,
                 }
             })?;
+            // Return, so that the caller reconnects and resends the unacknowledged messages.
             if has_failed {
                 return Ok(());
             }
@@ -122,8 +123,10 @@ impl Shared {
 
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// An election can take seconds.
+/// The delay between connection attempts in a cluster. It is longer than `RETRY_DELAY`, because an
+/// election can take seconds.
 const CLUSTER_RETRY_AFTER: Duration = Duration::from_millis(25);
-/// If the leader dies, a connection to another server stays open, but gets no responses.
+/// How long to wait for an ack in a cluster before reconnecting. It is short, because if the leader
+/// dies, a connection to another server stays open, but gets no responses.
 const CLUSTER_SILENCE_MAX: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(50);

@@ -10,7 +10,7 @@ pub(super) struct Churn {
     names: Names,
     per_s: f64,
     begin_ns: u64,
-    /// Number of SUB/UNSUB pairs sent in this phase.
+    /// Number of SUB/UNSUB pairs sent in the current phase (warm-up or measurement).
     done: u64,
     /// The last SID used. SIDs are unique across the run.
     last_id: u64,

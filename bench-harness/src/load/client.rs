@@ -30,7 +30,7 @@ pub(super) struct Client<W> {
     pub(super) is_runnable_listed: bool,
     /// Whether the socket's send buffer is full.
     pub(super) is_blocked: bool,
-    /// Whether a flush is awaiting its response.
+    /// Whether a flush (a round trip such as `PING`) is awaiting its response.
     pub(super) is_flushing: bool,
     /// Whether a publisher has sent the flush that follows the phase's last message.
     pub(super) is_done: bool,
@@ -94,7 +94,8 @@ impl<W: Wire> Client<W> {
         Ok(flushed)
     }
 
-    /// Whether a publisher has messages to send, or the flush after its last one.
+    /// Whether this is a publisher that may send messages now, or that still has to send the flush
+    /// after its last message.
     pub(super) fn may_publish(&self) -> bool {
         let Role::Publisher(publisher) = &self.role else {
             return false;
@@ -130,6 +131,7 @@ impl<W: Wire> Client<W> {
         publisher.was_blocked |= self.is_blocked;
         let has_more = publisher.budget() > 0 && !self.is_blocked;
         let is_finished = publisher.is_finished() && !self.is_blocked;
+        // After the phase's last message, send one flush.
         if phase != PhaseState::None && is_finished && !mem::replace(&mut self.is_done, true) {
             self.is_flushing = true;
             connection.wire.flush(&mut connection.out.bytes);
@@ -191,7 +193,7 @@ impl<W: Wire> Client<W> {
     }
 }
 
-/// The state of the current phase, as seen by a client.
+/// The state of the current phase (warm-up or measurement), as seen by a client.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PhaseState {
     None,
@@ -237,8 +239,9 @@ pub(super) fn roles<W: Wire>(context: &RunContext, plan: &ThreadPlan, wire: &W) 
     plan.purposes.iter().zip(&plan.specs).map(role).collect()
 }
 
-/// Returns the size of a publisher's writes. All stamps in a batch share one write time, so batches
-/// with stamps are smaller.
+/// Returns the size of a publisher's writes. With verification or latency recording, each payload
+/// has a stamp with its write time. All messages of a batch share one write time, so those batches
+/// are kept smaller.
 fn batch_bytes(scenario: &Scenario, publishers: usize) -> usize {
     let most = if scenario.verify || scenario.latency {
         32 << 10

@@ -17,7 +17,7 @@ use std::time::Duration;
 pub(super) struct RunContext {
     pub(super) scenario: Arc<Scenario>,
     pub(super) target: Target,
-    /// The servers that a client may reconnect to. It starts with those of `target`.
+    /// The servers that a client may reconnect to. The list starts with the servers of `target`.
     pub(super) pool: Arc<[Target]>,
     /// How long a client tries to reconnect. With `None`, a broken connection ends the run.
     pub(super) reconnect: Option<Duration>,
@@ -36,12 +36,12 @@ pub(super) enum Command {
     Begin(PhasePlan),
     /// Flush all connections that receive messages.
     Flush,
-    /// Report the last slice of the warm-up.
+    /// Report the counts and latencies of the warm-up's last interval.
     EndWarmUp,
     End,
 }
 
-/// The schedule and volume of one phase.
+/// The schedule and volume of one phase (the warm-up or the measurement).
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PhasePlan {
     pub(super) begin_ns: u64,
@@ -63,7 +63,7 @@ pub(super) enum Report {
     /// All messages of the phase are published and flushed, or a [`Command::Flush`] or
     /// [`Command::EndWarmUp`] is done.
     Done,
-    /// The thread's share of the interval with this index.
+    /// The thread's counts and latencies for the timeline interval with this index.
     Slice {
         /// Identifies the phase.
         phase_begin_ns: u64,

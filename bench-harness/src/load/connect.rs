@@ -133,7 +133,7 @@ impl<'a, W: Wire> Batch<'a, W> {
             let index = self.opening.len();
             let target = self.server_of(index);
             let registry = self.poll.registry();
-            // If the accept queue of a Unix socket is full, the next tick tries again.
+            // If the accept queue of a Unix socket is full, try again after the next poll.
             let Some(connection) = dial(registry, Token(index), target, &self.specs[index])? else {
                 return Ok(());
             };
@@ -217,7 +217,8 @@ const MQTT_AT_A_TIME: usize = 64;
 const BUFFER_BYTES: usize = 64 << 10;
 const TICK: Duration = Duration::from_millis(50);
 const TIMEOUT_S: u64 = 5;
-/// An MQTT server may persist each session and subscription before it responds.
+/// The progress timeout for MQTT. It is long, because an MQTT server may persist each session and
+/// subscription before it responds.
 const STORING_TIMEOUT_S: u64 = 60;
 const SUBSCRIBING_S_MAX: u64 = 100;
 

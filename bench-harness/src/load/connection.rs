@@ -56,7 +56,8 @@ impl<W: Wire> Connection<W> {
         }
     }
 
-    /// Reads once and handles the frames. Returns the number of completed flushes.
+    /// Reads once and handles the frames. Returns the number of completed flushes (round trips such
+    /// as `PING`/`PONG`).
     pub(super) fn receive(
         &mut self,
         buffer: &mut [u8],
@@ -90,8 +91,8 @@ impl<W: Wire> Connection<W> {
             if frame.is_empty() {
                 break;
             }
-            // Match by reference: moving a message would store single words and load them in pairs,
-            // which stalls the CPU.
+            // Match by reference: moving the message would write it word by word and read it back
+            // with wider loads, which stalls the CPU.
             let parsed = wire.parse(frame);
             let (length, event) = match &parsed {
                 Parsed::Event(length, event) => (*length, event),
@@ -113,6 +114,8 @@ impl<W: Wire> Connection<W> {
                 Event::Other => {}
             }
         }
+        // `flush_acks` queues the protocol's pending acks, and returns the number of newly
+        // acknowledged publishes.
         listener.acknowledged(wire.settle(out), counters);
         self.rest.keep(buffer, kept + read, taken);
         Ok(flushed)
@@ -136,7 +139,8 @@ impl<W: Wire> Connection<W> {
         }
     }
 
-    /// Keeps bytes that arrived after the end of the handshake.
+    /// Keeps bytes that arrived after the end of the handshake, so that the next `receive` parses
+    /// them.
     pub(super) fn put_back(&mut self, bytes: &[u8]) {
         self.rest.bytes.clear();
         self.rest.bytes.extend_from_slice(bytes);
@@ -228,8 +232,8 @@ impl Outbox {
 }
 
 /// A partially received frame. A short one is copied to the front of the shared buffer before the
-/// next read. A long one stays here and the next read appends to it, because copying it on every
-/// read would be slow.
+/// next read. Copying a long one on every read would be slow, so the next read appends to `bytes`
+/// instead.
 #[derive(Debug, Default)]
 struct PartialFrame {
     /// Only the first `filled` bytes are used.
@@ -250,7 +254,7 @@ impl PartialFrame {
         (self.filled, buffer)
     }
 
-    /// Keeps the range `taken..filled` of the buffer returned by [`room`](Self::room).
+    /// Keeps the range `consumed..filled` of the buffer returned by `read_buffer`.
     fn keep(&mut self, buffer: &[u8], filled: usize, taken: usize) {
         if self.filled > SHORT {
             self.bytes.copy_within(taken..filled, 0);

@@ -1,5 +1,5 @@
 //! The coordinator runs on the thread that called [`run`]. It starts the load threads, starts and
-//! ends the phases, and collects the results.
+//! ends the phases (warm-up and measurement), and collects the results.
 //!
 //! - It generates no load, and sleeps nearly all the time.
 //! - A phase is over when all messages are delivered, or when none has arrived for a while.
@@ -90,8 +90,9 @@ pub(super) fn run<W: Wire>(
     })
 }
 
-/// Returns the run's subject tag. The two processes of a split run need the same subjects, so their
-/// tag is derived from their shared settings. Any other run gets a random tag.
+/// Returns the run's subject tag. If publishers and subscribers run in separate processes
+/// (`--role`), both need the same subjects, so their tag is derived from their shared settings. Any
+/// other run gets a random tag.
 fn tag_for(scenario: &Scenario, settings: &Settings) -> String {
     match (settings.role, settings.start_at) {
         (Some(_), Some(start)) => {
@@ -102,7 +103,8 @@ fn tag_for(scenario: &Scenario, settings: &Settings) -> String {
     }
 }
 
-/// A subject for probes. It is unique even if another process has the same names.
+/// Returns a subject for probe messages, which test that subscriptions have propagated through a
+/// cluster. It is unique even if another process has the same names.
 fn marker(names: &Names, purpose: &str) -> String {
     names.silent(&format!("{purpose}-{}", tag()), 0)
 }
@@ -171,6 +173,8 @@ impl Coordinator<'_> {
             }
         }
         self.recorder.finish();
+        // With reconnection enabled, losing the server only aborts the run, and its record is kept.
+        // Any other failure is an error.
         let aborted = match failure {
             Some(error) if !error.is_disconnect() || self.settings.reconnect.is_none() => {
                 return Err(error);
@@ -287,7 +291,8 @@ impl Coordinator<'_> {
     /// Waits for the outstanding deliveries and replies of a phase.
     fn drain(&mut self, plan: PhasePlan) -> Result<Waited, LoadError> {
         let is_warm_up = self.phase == Phase::WarmUp;
-        // These subscribers cannot know how much the other process has published.
+        // With `--role`, the publishers run in another process, so the subscribers cannot know how
+        // many messages to expect.
         let is_remote = self.settings.role == Some(Role::Subscribers);
         if is_remote {
             let end_ns = plan.end_ns + WARM_UP_PAUSE_NS / 2;
@@ -344,6 +349,8 @@ impl Coordinator<'_> {
         }
     }
 
+    /// Handles the threads' reports until `until` is met, the user stops the run, or the run makes
+    /// no progress for `timeout_ns`.
     fn wait(&mut self, until: Until, timeout_ns: u64) -> Result<Waited, LoadError> {
         let mut reports = 0;
         let mut advanced_ns = self.threads.clock.now_ns();
@@ -401,6 +408,7 @@ impl Coordinator<'_> {
         }
     }
 
+    /// Whether all expected deliveries and replies have arrived.
     fn is_delivered(&self, totals: &Totals) -> bool {
         let scenario = self.scenario;
         let is_answered = totals.acknowledged + totals.rejected >= totals.sent;
@@ -417,7 +425,7 @@ impl Coordinator<'_> {
         }
     }
 
-    /// The number of messages stored before the run for it to read.
+    /// The number of messages that were stored in advance, for the run to read.
     fn stored(&self) -> u64 {
         let jetstream = self.scenario.jetstream.as_ref();
         let reading = jetstream.filter(|jetstream| jetstream.work.is_reading());

@@ -2,8 +2,9 @@
 
 use super::LoadError;
 
-/// Returns the cores for generating load next to a local server: the last half of this process's
-/// cores, excluding those the server is pinned to. Empty if there is no core to spare.
+/// Returns the cores for generating load next to a local server: up to half of this process's
+/// cores, taken from the end of those that the server is not pinned to. Empty if there is no core
+/// to spare.
 pub fn spare_cores(of_server: &[usize]) -> Vec<usize> {
     spare(&allowed().unwrap_or_default(), of_server)
 }

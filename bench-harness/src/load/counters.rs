@@ -1,8 +1,8 @@
 //! The counters of a load thread, and the shared copy that the coordinator reads.
 //!
-//! A thread counts in plain integers. Once per turn it copies a few of them to atomics, from which
-//! the coordinator detects the end of a phase. Once per second it cuts a [`Slice`] for the
-//! timeline.
+//! A thread counts in plain integers. Once per event loop iteration, it copies a few of them to
+//! atomics, from which the coordinator detects the end of a phase. Once per second it takes a
+//! [`Slice`], the counts and latencies of that second, for the timeline.
 
 use crate::latency::Histograms;
 use crate::timeline::Counts;
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 pub(super) struct Counters {
     /// Totals since the thread started, including the warm-up.
     pub(super) counts: Counts,
-    /// The value of `counts` when the last slice was cut.
+    /// The value of `counts` when the last slice was taken.
     sliced: Counts,
     pub(super) last_delivery_ns: u64,
     /// When a message was last sent, rejected or echoed.
@@ -26,7 +26,7 @@ pub(super) struct Counters {
     pub(super) lag: Histogram<u64>,
 }
 
-/// One thread's share of an interval.
+/// One thread's counts and latencies for one interval of the timeline.
 #[derive(Debug, Default)]
 pub(super) struct Slice {
     pub(super) counts: Counts,
@@ -69,6 +69,7 @@ impl Counters {
         let latency = self.latency.as_mut();
         Slice {
             counts: self.counts - mem::replace(&mut self.sliced, self.counts),
+            // Taking the histograms allocates new ones, so leave empty ones in place.
             latency: latency.filter(|latency| !latency.is_empty()).map(mem::take),
         }
     }
@@ -154,7 +155,8 @@ impl Totals {
     }
 
     /// Whether the run has made progress since `earlier`. Messages sent only to replace timed-out
-    /// ones do not count. Reconnecting does, because it has its own time limit.
+    /// ones do not count. A client that is reconnecting counts as progress, because it has its own
+    /// time limit.
     pub(super) fn has_advanced(&self, earlier: &Totals) -> bool {
         let is_active = self.last_activity_ns != earlier.last_activity_ns;
         self.delivered != earlier.delivered

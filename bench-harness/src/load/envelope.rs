@@ -2,7 +2,8 @@
 //! *Hot path.*
 //!
 //! These depend only on a message's publisher, class and sequence. A subscriber can therefore
-//! regenerate them from the stamp, and detect any that were changed, dropped or added.
+//! regenerate them from the stamp in the payload, which holds these three values, and detect any
+//! that were changed, dropped or added.
 
 use crate::rng::Rng;
 use crate::scenario::Scenario;
@@ -56,9 +57,12 @@ impl Envelopes {
         let mut rng = Rng::new(message ^ (u64::from(publisher) << 48));
         let lot = rng.number();
         let mut envelope = Envelope::default();
+        // The high half of `random` decides on headers, and the low half on the reply subject.
         if lot >> 32 < self.header_share {
             let header = &mut self.headers[usize::from(rng.number() & 1 == 1)];
             let ids = &mut header[HEADER_FRONT.len()..];
+            // Fill in both halves of the 32-digit trace id, and the 16-digit span id after the
+            // dash.
             for place in [0, 16, 33] {
                 encode_digits::<4>(&mut ids[place..place + 16], rng.number());
             }

@@ -31,7 +31,7 @@ pub enum LoadError {
     },
     /// The server rejected the connection with the message `said`.
     Refused { address: Address, said: String },
-    /// The server needs something that the driver does not support.
+    /// The server needs something that the generator's protocol client does not support.
     Unable { address: Address, what: String },
     /// A connection was closed during the run.
     Closed {
@@ -62,7 +62,7 @@ pub enum LoadError {
     },
     /// The scenario needs more connections than the file descriptor limit allows.
     TooManyConnections { wanted: u64, allowed: u64 },
-    /// Invalid settings.
+    /// The settings are invalid. The text says why.
     Settings(String),
     /// A system call failed.
     Machine {

@@ -1,4 +1,5 @@
-//! A group of connections outside the load threads. The caller drives their sends and reads.
+//! A group of connections outside the load threads. The caller drives their sends and reads. Each
+//! connection is called a *device*, and is identified by its index.
 
 use super::connect::{self, Spec, machine};
 use super::connection::{Connection, Listener};
@@ -136,7 +137,8 @@ impl<'a, W: Wire> Fleet<'a, W> {
         })
     }
 
-    /// Sends what `write` appends. If the socket is full, a [`turn`](Self::turn) sends the rest.
+    /// Sends what `write` appends. If the socket is full, a later
+    /// [`poll_messages`](Self::poll_messages) sends the rest.
     pub(crate) fn send(
         &mut self,
         device: usize,
@@ -249,6 +251,7 @@ impl<W> Listener<W> for Device<'_> {
 const INTERRUPTED: &str = "interrupted";
 const BUFFER_BYTES: usize = 256 << 10;
 const PAYLOAD_BYTES: usize = 128;
+/// Maximum number of unacknowledged publishes in `publish_all`.
 const WINDOW: u64 = 256;
 const TICK: Duration = Duration::from_millis(50);
 /// If nothing progresses for this long, the server is considered to have failed.

@@ -1,8 +1,9 @@
 //! Pre-rendered publish operations. *Hot path.*
 //!
 //! If all payloads have the same length, and there are no headers or reply subjects, each subject's
-//! publish is rendered once. Sending copies it and writes the stamp into the copy. Otherwise only
-//! the subject names are cached, provided that they fit in a CPU cache.
+//! publish is rendered once. Sending copies it and writes the stamp (the publisher, sequence and
+//! times that the payload carries) into the copy. Otherwise only the subject names are cached,
+//! provided that they fit in a CPU cache.
 
 use super::envelope::Envelope;
 use crate::rng::Rng;
@@ -25,6 +26,7 @@ enum FrameCache {
     /// The concatenated operations, with each one's byte range and its payload's offset in that
     /// range.
     Publishes(Vec<u8>, Vec<(Range<usize>, usize)>),
+    /// The concatenated subject names, with each one's byte range.
     Names(Vec<u8>, Vec<Range<usize>>),
     Nothing,
 }

@@ -28,7 +28,7 @@ pub(super) struct Opener {
     /// Bytes of the handshake that have not been parsed yet.
     unparsed: Vec<u8>,
     /// Whether to wait until the server has processed the subscriptions. Messages that arrive
-    /// during that wait are discarded, so a reconnect does not wait.
+    /// during that wait are discarded, so this is `false` for a reconnect.
     confirms_subscriptions: bool,
 }
 
@@ -41,12 +41,13 @@ pub(super) enum Stage {
     Handshake,
     /// Holds the index of the next pattern.
     Subscribing(usize),
-    /// Waiting for the reply to a flush.
+    /// Waiting for the reply to a flush (a round trip such as `PING`), which confirms the
+    /// subscriptions.
     Flushing,
     Finished,
 }
 
-/// The connection that an [`Opener`] works on.
+/// The connection that a `Handshaker` works on, with its settings and scratch space.
 pub(super) struct Attempt<'a, W> {
     pub(super) connection: &'a mut Connection<W>,
     pub(super) target: &'a Target,
@@ -280,7 +281,8 @@ fn insecure(address: &Address) -> impl Fn(io::Error) -> LoadError {
     }
 }
 
-/// A server that closes the connection during the handshake may use another protocol.
+/// Turns a closed connection into an error that is specific to the handshake: a server that closes
+/// this early may use another protocol.
 fn unanswered<W: Wire>(error: LoadError) -> LoadError {
     match error {
         LoadError::Closed { address, source } => LoadError::Unanswered {

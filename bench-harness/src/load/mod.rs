@@ -109,9 +109,9 @@ pub struct Target {
     /// The other servers of its cluster. If there are any, only the publishers connect to this
     /// server, so each message crosses a route.
     pub others: Vec<Target>,
-    /// Explicit placement. If not empty, publisher `i` and subscriber `i` connect as specified by
-    /// pair `i` (modulo the length), and `others` may also be other accounts or ports of one
-    /// server. Either all publishers are leaf nodes, or none.
+    /// Explicit placement. If not empty, publisher `i` and subscriber `i` connect to the servers of
+    /// pair `i` (modulo the length). The `peers` may then also be other accounts or ports of the
+    /// same server. Either all publishers are leaf nodes, or none.
     pub pairs: Vec<Pair>,
 }
 
@@ -155,8 +155,8 @@ impl Target {
         }
     }
 
-    /// Applies a scenario's inbox prefix to all servers. The default prefix does not override the
-    /// user's.
+    /// Applies a scenario's inbox prefix to all servers. If the scenario has the default prefix,
+    /// the target keeps its own.
     fn with_inbox_prefix(&self, prefix: &str) -> Target {
         let mut target = self.clone();
         if prefix != INBOX_PREFIX {
@@ -299,7 +299,8 @@ pub struct Measurement {
     pub verdict: Verdict,
     /// Message counts from reading the streams back after the run.
     pub stored: Option<Stored>,
-    /// Only with [`Settings::role`].
+    /// The data needed to merge this result with that of the other process. Present only with
+    /// [`Settings::role`].
     pub part: Option<Part>,
     pub generator: GeneratorCost,
     pub warnings: Vec<String>,

@@ -2,7 +2,7 @@
 //!
 //! - The schedule depends only on its start time and the rate. A slow server does not delay it, so
 //!   the corrected latency is free of coordinated omission.
-//! - Publishers take turns: message `m` is due at `begin + m / rate`, and belongs to publisher `m`
+//! - Publishers take turns: message `m` is due at `start + m / rate`, and belongs to publisher `m`
 //!   modulo their number.
 //! - The epoll timeout has millisecond resolution, which would cause bursts. A timerfd has
 //!   nanosecond resolution.
@@ -110,6 +110,8 @@ pub(super) struct Pacer {
     /// Publisher ids in ascending order, each with its index in the caller's list.
     publishers: Vec<(u32, usize)>,
     next: usize,
+    /// The number of completed passes over `publishers`, which is also the ordinal of each one's
+    /// next message.
     ordinal: u64,
 }
 
@@ -180,7 +182,7 @@ impl Timer {
             it_interval: none,
             it_value: at,
         };
-        // Arming the timer clears an earlier expiry, so nothing has to read it.
+        // Arming the timer clears an earlier expiry, so the timerfd never has to be read.
         timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &setting)?;
         Ok(())
     }
@@ -203,7 +205,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// All threads together send message `m` at `begin + m / rate`, however publishers are
+        /// All threads together send message `m` at `start + m / rate`, however publishers are
         /// assigned.
         #[test]
         fn threads_share_one_even_schedule(publishers in 1_u32..20, threads in 1_u32..5, rate in 1_000.0_f64..1e6) {

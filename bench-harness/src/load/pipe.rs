@@ -1,7 +1,7 @@
 //! A non-blocking socket, with or without TLS and WebSocket. *Hot path.*
 //!
-//! With TLS, only a read that would block shows that the socket is empty, and written bytes may
-//! still have to be sent ([`Pipe::finish`]).
+//! With TLS, a short read does not mean that the socket is empty; only `WouldBlock` does. Also,
+//! bytes accepted by a write may still be buffered ([`Pipe::flush_pending`]).
 
 use super::socket::Socket;
 use super::websocket::WebSocket;
@@ -59,6 +59,8 @@ impl Read for Pipe {
             let Some(websocket) = self.websocket.as_mut().filter(|_| read > 0) else {
                 return Ok(read);
             };
+            // A read may contain only WebSocket framing. Returning 0 would signal EOF, so read
+            // again.
             if let data @ 1.. = websocket.unframe(&mut buffer[..read])? {
                 return Ok(data);
             }

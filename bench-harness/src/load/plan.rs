@@ -21,6 +21,7 @@ use std::thread;
 pub(super) enum Purpose {
     Publish(u16),
     Subscribe(u32),
+    /// Repeatedly subscribes and unsubscribes.
     Churn,
     Idle,
 }
@@ -145,7 +146,7 @@ impl Planner<'_> {
                 continue;
             }
             let class = subjects::class_of_subscriber(self.scenario, subscriber);
-            // The list can be long, so subscribers of one class share it.
+            // The list can be long, so subscribers of the same class (group of subjects) share it.
             let patterns = match &last {
                 Some((of, patterns)) if *of == class => Arc::clone(patterns),
                 _ => Arc::new(self.names.patterns(class)),
@@ -158,8 +159,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the order in which subscribers connect, which is shuffled for pairs. Otherwise a
-    /// server that assigns connections round-robin would put both ends of each pair on one thread.
+    /// Returns the order in which subscribers connect, which is shuffled if the target has
+    /// publisher-subscriber pairs. Otherwise a server that assigns connections round-robin would
+    /// put both ends of each pair on the same server thread.
     fn subscribers_in_order(&self) -> Vec<u32> {
         let mut subscribers: Vec<u32> = (0..self.scenario.subscribers).collect();
         if !self.target.pairs.is_empty() {

@@ -60,8 +60,7 @@ pub(super) fn check_protocol<W: Wire>(
     }
 }
 
-/// Checks that publishers and subscribers can run in separate processes, if the settings ask for
-/// it.
+/// Checks that publishers and subscribers can run in separate processes, if `--role` is set.
 pub(super) fn check_role(scenario: &Scenario, settings: &Settings) -> Result<(), LoadError> {
     let problem = match settings.role {
         None => return Ok(()),
@@ -77,7 +76,8 @@ pub(super) fn check_role(scenario: &Scenario, settings: &Settings) -> Result<(),
     Err(LoadError::Settings(problem.to_owned()))
 }
 
-/// Opens one connection, to find errors before the load begins.
+/// Opens one connection and returns the server's greeting. This surfaces connection errors before
+/// the load begins.
 pub(super) fn greet<W: Wire>(target: &Target) -> Result<Greeting, LoadError> {
     let mut poll = Poll::new().map_err(machine("create an epoll instance"))?;
     let spec = Spec::single("greeting", Arc::default());
@@ -105,7 +105,8 @@ pub(super) fn check_payloads(
     }
 }
 
-/// Raises the file descriptor limit to the hard limit, if it is below `connections + others`.
+/// Raises the soft file descriptor limit to the hard limit, if the soft limit is below
+/// `connections + extra`.
 pub(crate) fn raise_file_limit(connections: u64, others: u64) -> Result<(), LoadError> {
     let limit = getrlimit(Resource::Nofile);
     let wanted = connections + others;

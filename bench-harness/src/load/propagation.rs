@@ -1,8 +1,8 @@
 //! Waits for subscriptions to propagate between the servers of a cluster.
 //!
 //! A PONG only shows that the client's own server has a subscription. But a server announces its
-//! subscriptions in order, so once another server delivers to a new subscription, it knows the
-//! older ones too.
+//! subscriptions in order, so once a second server delivers to a new subscription, that server has
+//! also learned the older ones.
 
 use super::{LoadError, Pair, SingleClient, Target};
 use std::collections::BTreeSet;
@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 /// Propagation timeout. Long enough for millions of subscriptions on a busy machine.
 pub(crate) const WITHIN: Duration = Duration::from_secs(120);
 
-/// Returns once each server has delivered to a new subscription on each other server, or `stop` is
-/// set. With [`Target::pairs`], only the two ends of each pair must reach each other. The subjects
-/// of these subscriptions begin with `marker`.
+/// Creates a probe subscription on each server, and returns once it has received a message from
+/// every other server, or `stop` is set. With [`Target::pairs`], only the two ends of each pair
+/// must reach each other. The subjects of these subscriptions begin with `probe_prefix`.
 pub(crate) fn wait(
     target: &Target,
     marker: &str,
@@ -34,6 +34,8 @@ pub(crate) fn wait(
     Ok(())
 }
 
+/// Publishes probes between every two of `servers` until all have arrived. A probe's payload is the
+/// index of its sending server.
 fn wait_for_all(
     servers: &[&Target],
     marker: &str,

@@ -1,9 +1,10 @@
 //! A connection that publishes, or sends requests and reads the responses. *Hot path.*
 //!
 //! - Due messages are only counted, not queued. Their due times follow from the schedule.
-//! - Each subject class has its own sequence, so a subscriber of one class sees no gaps.
-//! - A batch is rendered only after the previous one is written, so the write time in a stamp is
-//!   off by at most the duration of one batch.
+//! - Each class (a group of subjects that the same subscribers receive) has its own sequence, so a
+//!   subscriber of one class sees no gaps.
+//! - A batch is rendered only after the previous one is written, so the write time stamped into a
+//!   payload is off by at most the duration of one batch.
 
 use super::connection::Listener;
 use super::counters::Counters;
@@ -36,7 +37,7 @@ pub(super) struct Publisher {
     batch_bytes: usize,
     answers: ResponseSource,
     unexpected: u64,
-    /// `None` at saturation.
+    /// `None` at saturation, when messages are sent as fast as possible.
     schedule: Option<Schedule>,
     /// Number of messages in this phase that are due by now, including those already sent.
     due: u64,
@@ -97,7 +98,8 @@ impl Publisher {
                 ResponseSource::Subscriber(Requests::new(scenario, in_flight, inbox))
             }
         };
-        // A requester receives the responses of all classes.
+        // A requester receives the responses of all classes, so it numbers its requests in a single
+        // sequence.
         let classes = match answers {
             ResponseSource::Subscriber(_) => 1,
             ResponseSource::None | ResponseSource::Stream(_) | ResponseSource::Server(_) => {
@@ -163,7 +165,8 @@ impl Publisher {
         self.quota = self.sent;
     }
 
-    /// Counts overdue messages, and frees the window of messages whose reply has timed out.
+    /// Counts messages that are late to be sent, and frees the window slots of messages whose reply
+    /// has timed out.
     pub(super) fn tick(&mut self, now_ns: u64, counters: &mut Counters) {
         self.count_late(now_ns, counters);
         let written_before_ns = now_ns.saturating_sub(self.timeout_ns);
@@ -353,6 +356,7 @@ impl Publisher {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Sent {
     pub(super) publisher: u16,
+    /// The number of messages sent in each class.
     pub(super) of_class: Vec<u64>,
     pub(super) verdict: Verdict,
     /// Only filled for streams. Its verdict is included in `verdict`.

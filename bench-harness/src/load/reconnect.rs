@@ -1,9 +1,9 @@
 //! Reconnects a client whose connection broke, as the official NATS clients do.
 //!
 //! The client tries the servers of its pool in turn, without blocking its thread, and subscribes
-//! again. The pool has the servers that the user named, and those that they advertise. The pause
-//! after a failed pass is shorter than the libraries' two seconds, so that the dip in the timeline
-//! shows the cluster's outage and not the client's wait.
+//! again. The pool has the servers that the user named, and those that they advertise. The delay
+//! after all servers have failed is shorter than the libraries' two seconds, so that the dip in the
+//! timeline shows the cluster's outage and not the client's wait.
 
 use super::connect::Spec;
 use super::connection::Connection;
@@ -21,7 +21,8 @@ const ATTEMPT_TIMEOUT_NS: u64 = 2_000_000_000;
 /// The servers of `target` in their order, followed by the others that `greeting` advertises.
 pub(super) fn pool(target: &Target, greeting: &Greeting) -> Vec<Target> {
     let mut pool: Vec<Target> = target.servers().map(Target::alone).collect();
-    // `connect_urls` lists plain client ports.
+    // `connect_urls` lists only ordinary TCP client ports, which WebSocket and Unix socket clients
+    // cannot use.
     if target.is_websocket || matches!(target.address, Address::Unix(_)) {
         return pool;
     }
@@ -43,7 +44,7 @@ pub(super) fn pool(target: &Target, greeting: &Greeting) -> Vec<Target> {
 #[derive(Debug)]
 pub(super) struct Outage {
     pub(super) since_ns: u64,
-    /// The reason for the disconnect, and later that for the last failed attempt.
+    /// The reason for the disconnect, or the error of the last failed attempt.
     pub(super) error: LoadError,
     /// Index in the pool of the server that is being tried, or is next.
     pub(super) server: usize,
@@ -55,7 +56,8 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// `client` spreads the clients of the `lost` server over the other servers.
+    /// Starts an outage. The first server to try depends on `client`, an index, so that the clients
+    /// of `lost_server` spread over the other servers.
     pub(super) fn new(
         error: LoadError,
         lost: usize,
@@ -74,8 +76,8 @@ impl Outage {
         }
     }
 
-    /// Times out the current attempt, and starts the next one when it is due. Returns its
-    /// connection, which replaces the client's.
+    /// Times out the current attempt, and starts the next one when it is due. Returns the new
+    /// attempt's connection, which replaces the client's.
     pub(super) fn poll_dial<W: Wire>(
         &mut self,
         registry: &Registry,

@@ -1,4 +1,5 @@
-//! Assembles the timeline of one phase from the slices of all load threads.
+//! Assembles the timeline of one phase (warm-up or measurement). Each load thread reports a
+//! *slice*, its counts and latencies, for every interval, and the slices of all threads are summed.
 
 use super::counters::Slice;
 use super::summary::seconds;

@@ -1,7 +1,8 @@
 //! Tracks one connection's core NATS requests that are waiting for a response. *Hot path.*
 //!
-//! A response echoes its request's stamp, so latencies need no per-request state. Timeouts are
-//! derived from checkpoints, which record how many requests had been sent at each tick.
+//! A response echoes its request's stamp (the sequence and send times in the payload), so latencies
+//! need no per-request state. Timeouts are derived from checkpoints, which record how many requests
+//! had been sent at each tick.
 
 use super::counters::Counters;
 use crate::record::Verdict;
@@ -27,7 +28,8 @@ pub(super) struct Requests {
     damaged: u64,
     /// `None` without verification.
     open: Option<OpenRequests>,
-    /// Replies that did not identify their request, which therefore still looks open.
+    /// The number of replies that could not be matched to a request. Their requests still appear to
+    /// be open.
     unmatched: u64,
     /// Pairs of a time and the value of `sent` at that time, oldest first.
     checkpoints: VecDeque<(u64, u64)>,
@@ -112,7 +114,8 @@ impl Requests {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// Times out the open requests that were written before the given time. Returns their number.
+    /// Times out the open requests that were written before the given time. Returns how many timed
+    /// out.
     pub(super) fn expire(&mut self, now_ns: u64, written_before_ns: u64) -> u64 {
         self.checkpoints.push_back((now_ns, self.sent));
         let mut below = self.expired_below;
@@ -125,7 +128,7 @@ impl Requests {
         self.expire_below(below)
     }
 
-    /// Times out all open requests. Returns their number.
+    /// Times out all open requests. Returns how many timed out.
     pub(super) fn expire_all(&mut self) -> u64 {
         self.expire_below(self.sent)
     }
@@ -134,6 +137,7 @@ impl Requests {
         let expired = match &self.open {
             Some(open) => {
                 let open = open.count_within(self.expired_below..below);
+                // Some of these requests did get a reply, which could not be matched to them.
                 let replied = open.min(self.unmatched);
                 self.unmatched -= replied;
                 open - replied
@@ -155,7 +159,8 @@ impl Requests {
                 ..Verdict::default()
             },
         };
-        // A damaged response does not say which request it belongs to.
+        // A damaged response does not identify its request. Count that request as damaged, and not
+        // also as unanswered.
         verdict.damaged = self.damaged;
         verdict.unanswered = verdict.unanswered.saturating_sub(self.damaged);
         verdict

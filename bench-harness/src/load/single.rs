@@ -23,7 +23,8 @@ pub(crate) struct SingleClient<W = Nats> {
 }
 
 impl SingleClient {
-    /// Returns once this server has the subscriptions. Other servers may not have them yet.
+    /// Connects a NATS client and subscribes to `patterns`. Returns once this server has the
+    /// subscriptions. Other servers may not have them yet.
     pub(crate) fn open(
         target: &Target,
         name: &str,

@@ -148,8 +148,8 @@ fn connect_from(source: Ipv4Addr, address: SocketAddrV4) -> io::Result<TcpStream
 }
 
 /// Picks the source address of a loopback connection. One address has too few ephemeral ports for
-/// many connections, but the loopback network has many addresses. On other networks, the kernel
-/// picks it.
+/// many connections, but the loopback network has many addresses. Returns `None`, so that the
+/// kernel picks the address, for other networks and for the first `PORTS_PER_ADDRESS` connections.
 pub(super) fn source_of(connection: u32, target: &Address) -> Option<Ipv4Addr> {
     let Address::Port(SocketAddr::V4(address)) = target else {
         return None;

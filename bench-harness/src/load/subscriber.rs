@@ -11,7 +11,8 @@ use crate::verification::{GroupTrack, Track};
 use crate::wire::{Message, Wire};
 use serde::{Deserialize, Serialize};
 
-/// Receives the messages of one class of subjects.
+/// Receives the messages of one class: a group of subjects whose messages each publisher numbers
+/// consecutively.
 #[derive(Debug)]
 pub(super) struct Subscriber {
     class: u32,
@@ -37,7 +38,8 @@ struct Verifier {
     unexpected: u64,
 }
 
-/// One track for each publisher.
+/// One track (a record of received sequences) for each publisher. `Own` is for a plain subscriber,
+/// and `Group` for a member of a queue group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Tracks {
     Own(Vec<Track>),
@@ -51,7 +53,7 @@ pub(super) struct Findings {
     pub(super) group: Option<u32>,
     pub(super) tracks: Tracks,
     /// For a worker of a work queue, the sequences that it received from each publisher. Otherwise
-    /// empty. A group's sums cannot tell a redelivery from a loss, and these sets can.
+    /// empty. A `GroupTrack` keeps only sums, which cannot distinguish a redelivery from a loss.
     pub(super) received: Vec<SequenceSet>,
     pub(super) damaged: u64,
     pub(super) unexpected: u64,
@@ -66,7 +68,8 @@ impl Subscriber {
     ) -> Subscriber {
         let class = subjects::class_of_subscriber(scenario, index);
         let group = subjects::group_of_subscriber(scenario, index);
-        // Stored messages look like those of one publisher.
+        // Without publishers, the messages were stored in advance, and count as coming from one
+        // publisher.
         let publishers = scenario.publishers.max(1) as usize;
         let tracks = || match group {
             Some(_) => Tracks::Group(vec![GroupTrack::default(); publishers]),
@@ -127,6 +130,7 @@ impl<W: Wire> Listener<W> for Subscriber {
             if corrected_ns < crate::stamp::NEGATIVE_NS {
                 counters.record(corrected_ns, service_ns);
             } else {
+                // The delay is negative and has wrapped around: the publisher's clock is ahead.
                 counters.counts.early += 1;
             }
         }
@@ -134,6 +138,8 @@ impl<W: Wire> Listener<W> for Subscriber {
 }
 
 impl Verifier {
+    /// Checks a delivery and records its sequence. Returns the stamp from its payload, or `None` if
+    /// the message is unexpected or damaged.
     #[inline]
     fn verify(&mut self, message: &Message<'_>, class: u32) -> Option<Stamp> {
         let is_ours = message

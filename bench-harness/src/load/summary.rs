@@ -22,6 +22,7 @@ pub(super) struct Summary<'a> {
     pub(super) measured_s: f64,
     pub(super) interrupted: bool,
     pub(super) aborted: Option<String>,
+    /// How long the server had made no progress, if that ended the run.
     pub(super) stalled_ns: Option<u64>,
     pub(super) warm_up: Counts,
     /// The timeline of the measurement.
@@ -29,7 +30,8 @@ pub(super) struct Summary<'a> {
 }
 
 impl Summary<'_> {
-    /// Also verifies and deletes the streams. The caller fills in the fields about the server.
+    /// Computes the measurement, and verifies and deletes the streams. The caller fills in the
+    /// fields about the server.
     pub(super) fn measurement(
         mut self,
         mut results: Vec<ThreadResult>,
@@ -82,6 +84,8 @@ impl Summary<'_> {
         }
         let mut timeline = mem::take(&mut self.recorder.timeline);
         timeline::end_at(&mut timeline, self.measured_s);
+        // Some messages arrived before their send time, so the clocks disagree and all latencies
+        // are invalid.
         if counts.early > 0 {
             timeline.iter_mut().for_each(|it| it.latency = None);
         }
@@ -203,7 +207,8 @@ impl Summary<'_> {
     }
 }
 
-/// Verifies the deliveries of a split run, given the records of its two processes.
+/// Verifies the deliveries of a run whose publishers and subscribers were in separate processes,
+/// given the records of both.
 ///
 /// # Errors
 /// If the evidence in a record cannot be read.

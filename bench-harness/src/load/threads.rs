@@ -24,7 +24,7 @@ pub(super) struct LoadThreads {
     threads: Vec<LoadThread>,
     pub(super) reports: Receiver<Report>,
     pub(super) clock: Clock,
-    /// Ends threads that are still connecting.
+    /// Set to interrupt threads that are still connecting.
     stop: Arc<AtomicBool>,
     /// See [`LoadThreads::results`].
     is_complete: Arc<AtomicBool>,
@@ -83,7 +83,8 @@ impl LoadThreads {
             match Worker::<W>::open(context, plan, poll, own_counters, reports.clone()) {
                 Ok(worker) => worker.map(|worker| worker.run(&received, &is_complete)),
                 Err(error) => {
-                    // Fails if another thread has failed before, which has ended the run.
+                    // The send fails only if the run has already ended, because another thread
+                    // failed first.
                     let _ = reports.send(Report::Failed(error));
                     None
                 }
@@ -108,7 +109,8 @@ impl LoadThreads {
 
     pub(super) fn send(&self, command: Command) {
         for thread in &self.threads {
-            // Fails if the thread has ended. Its report says why.
+            // Sending fails only if the thread has ended, in which case it has already reported
+            // why.
             let _ = thread.commands.send(command);
             let _ = thread.waker.wake();
         }

@@ -28,7 +28,9 @@ use std::mem;
 /// subscribers run in two processes, each stores its evidence in its record.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Evidence {
+    /// The results of each publisher.
     pub(super) sent: Vec<Sent>,
+    /// The results of each subscriber.
     pub(super) findings: Vec<Findings>,
     pub(super) counts: Counts,
     /// Whether all deliveries had time to arrive, so that missing ones count as lost.
@@ -133,7 +135,7 @@ impl Evidence {
 /// The combined results of a queue group's members, or of one consumer's workers.
 #[derive(Default)]
 struct Group {
-    /// The same for all members.
+    /// The class (group of subjects) that the members subscribe to.
     class: u32,
     tracks: Vec<GroupTrack>,
     /// See [`Findings::received`].
@@ -175,6 +177,8 @@ impl Group {
     }
 }
 
+/// Adds damaged deliveries to the verdict. Each was also counted as lost, so it is subtracted
+/// there.
 fn with_damage(mut verdict: Verdict, damaged: u64) -> Verdict {
     verdict.lost = verdict.lost.saturating_sub(damaged);
     verdict.damaged += damaged;

@@ -1,7 +1,8 @@
 //! A WebSocket client that presents a byte stream (RFC 6455). *Hot path.*
 //!
 //! Frames are masked, so that the server does the same work as for real clients. The mask is
-//! constant: masking protects caching proxies from scripts, and neither exists here.
+//! constant: a random mask protects caching proxies from malicious browser scripts, and a benchmark
+//! has neither.
 
 use super::Target;
 use std::io;
@@ -42,6 +43,7 @@ impl WebSocket {
     /// Frames a prefix of `bytes`. Returns the number of bytes consumed.
     pub(super) fn frame(&mut self, bytes: &[u8]) -> usize {
         let len = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
+        // 0x80 is the mask bit. A length byte of 126 means that a 16-bit length follows.
         match len.to_be_bytes() {
             [0, short @ ..126] => self.unsent.extend([FINAL_BINARY, 0x80 | short]),
             [high, low] => self.unsent.extend([FINAL_BINARY, 0x80 | 126, high, low]),
@@ -82,6 +84,7 @@ impl WebSocket {
         Ok(kept)
     }
 
+    /// Parses `head` if it is complete. Called after each byte that is added to it.
     fn read_head(&mut self) -> io::Result<()> {
         if !self.is_open {
             return self.read_response();
@@ -98,6 +101,7 @@ impl WebSocket {
             [128..=255] => return Err(io::Error::other("the server has masked a frame")),
             _ => return Ok(()),
         };
+        // Opcodes from `CLOSE` up are control frames.
         self.is_data = self.head[0] & 0x0f < CLOSE;
         self.head.clear();
         Ok(())

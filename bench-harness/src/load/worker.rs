@@ -1,12 +1,13 @@
 //! A load thread: an epoll loop over its connections. *Hot path.*
 //!
-//! - Each turn reads once from every readable connection, and writes one batch for every publisher
-//!   with messages to send. So a connection waits for at most one read or batch of each other
-//!   connection.
+//! - Each turn (one iteration of the loop) reads once from every readable connection, and writes
+//!   one batch for every publisher with messages to send. So a connection waits for at most one
+//!   read or batch of each other connection.
 //! - A publisher with a full socket waits until it is writable, without blocking the others.
-//! - Load threads are independent of each other. The coordinator starts and ends the phases.
-//! - An event belongs to the interval in which the thread handles it, so the thread closes the
-//!   previous interval before it handles a turn's events.
+//! - Load threads are independent of each other. The coordinator starts and ends the phases
+//!   (warm-up and measurement).
+//! - An event belongs to the timeline interval in which the thread handles it, so the thread closes
+//!   the previous interval before it handles a turn's events.
 
 use super::LoadError;
 use super::client::{Client, PhaseState, Role, roles};
@@ -51,9 +52,10 @@ pub(super) struct Worker<W> {
     /// The index of the subscription churn client.
     churn: Option<usize>,
     phase: Option<Phase>,
-    /// Number of flushes awaiting a response.
+    /// Number of flushes (round trips such as `PING`) awaiting a response.
     pending_flushes: usize,
     reports: Sender<Report>,
+    /// The clock and this thread's CPU time at the start of the phase.
     began: (u64, ThreadTime),
     /// [`ThreadResult::busy`] and [`ThreadResult::churn_kept_up`] of the phase, once it is over.
     ended: Option<(f64, f64)>,
@@ -63,7 +65,9 @@ pub(super) struct Worker<W> {
 struct Phase {
     plan: PhasePlan,
     pacer: Option<Pacer>,
+    /// Whether `plan.end_ns` has passed, so that no more messages become due.
     is_closed: bool,
+    /// Whether `plan.deadline_ns` has passed, so that overdue messages are no longer sent.
     is_given_up: bool,
     /// Index of the current interval.
     interval: usize,
@@ -202,7 +206,7 @@ impl<W: Wire> Worker<W> {
         Ok(())
     }
 
-    /// Reports a slice for each interval that has ended.
+    /// Reports a slice (this thread's counts and latencies) for each interval that has ended.
     fn cut_intervals(&mut self, now_ns: u64) {
         while let Some(phase) = &mut self.phase
             && now_ns >= phase.plan.begin_ns + (phase.interval as u64 + 1) * INTERVAL_NS
@@ -607,7 +611,8 @@ impl<W: Wire> Worker<W> {
         Ok(TICK)
     }
 
-    /// Returns the time of the next scheduled work.
+    /// Returns the time of the next scheduled work. Also marks the churn client as runnable if it
+    /// is due.
     fn next_ns(&mut self) -> Option<u64> {
         let phase = self.phase.as_ref()?;
         let plan = &phase.plan;

@@ -1,9 +1,9 @@
 //! The baseline instruction counts, committed to the repository as a TOML file.
 //!
 //! - A count may only rise with a stated reason ([`Update`]). Rises of up to 3 % are not recorded,
-//!   because they would otherwise accumulate unexplained.
+//!   so that many small rises cannot add up without an explanation.
 //! - A lower count is always recorded.
-//! - If the [`BuildEnvironment`] change, all counts are replaced, because the old ones are not
+//! - If the [`BuildEnvironment`] changes, all counts are replaced, because the old ones are not
 //!   comparable.
 
 use super::circumstances::BuildEnvironment;
@@ -19,6 +19,7 @@ use std::path::Path;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Baseline {
+    /// The environment in which the counts were recorded.
     pub(super) circumstances: BuildEnvironment,
     /// Instructions per operation, by benchmark name.
     pub(super) instructions: BTreeMap<String, f64>,
@@ -78,7 +79,8 @@ impl Baseline {
 pub(super) struct Update<'a> {
     pub(super) counts: &'a [Count],
     pub(super) here: BuildEnvironment,
-    /// Whether all benchmarks were run, in which case missing ones have been removed.
+    /// Whether all benchmarks were run. If so, a benchmark that is missing from `counts` no longer
+    /// exists.
     pub(super) is_whole: bool,
     pub(super) because: Option<String>,
 }
@@ -100,6 +102,7 @@ impl Update<'_> {
                     baseline.why.insert(count.name.clone(), because.clone());
                 }
                 (Some(change), _) if change >= 0.0 => {}
+                // The count is lower, or the benchmark is new.
                 (fallen, _) => {
                     if fallen.is_some_and(|change| change < -CHANGE_MAX) {
                         // The recorded reason explained the old count.

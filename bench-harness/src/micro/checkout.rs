@@ -1,5 +1,5 @@
 //! The repository checkout being measured: its benchmarks, its baseline, and its version of
-//! gungraun.
+//! gungraun (the benchmark framework that drives callgrind).
 
 use super::MicroError;
 use serde::Deserialize;
@@ -50,12 +50,13 @@ impl Checkout {
         &self.root
     }
 
-    /// The committed baseline.
+    /// The path of the committed baseline file.
     pub(super) fn baseline(&self) -> PathBuf {
         self.root.join(BASELINE)
     }
 
-    /// The version of gungraun in the benchmarks. Its runner must have the same version.
+    /// The version of gungraun that the benchmarks link. The `gungraun-runner` program must have
+    /// the same version.
     pub(super) fn gungraun_version(&self) -> Result<String, MicroError> {
         let path = self.root.join(LOCK);
         let text = fs::read_to_string(&path)

@@ -15,9 +15,10 @@ pub(super) struct BuildEnvironment {
     /// The version line of rustc.
     pub(super) compiler: String,
     pub(super) target: String,
-    /// The libc version, which matters because libc copies and compares bytes.
+    /// The libc version, which matters because `memcpy` and `memcmp` are counted too.
     pub(super) c_library: String,
-    /// The widest SIMD extension that valgrind supports. libc selects its routines by it.
+    /// The CPU's widest SIMD extension that valgrind also supports. It determines which routines
+    /// libc selects.
     pub(super) vectors: String,
     pub(super) valgrind: String,
 }

@@ -13,14 +13,14 @@ use std::process::Stdio;
 /// The instructions of one benchmark.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Count {
-    /// `group/what`, such as `publish/one-to-one-16`.
+    /// `group/id`, such as `publish/one-to-one-16`.
     pub(super) name: String,
     pub(super) per_operation: f64,
     /// The directory with callgrind's files.
     pub(super) folder: PathBuf,
 }
 
-/// The fields of gungraun's summary that are needed here.
+/// The fields of the summary of gungraun (the benchmark framework) that are needed here.
 #[derive(Deserialize)]
 struct Summary {
     group: String,
@@ -51,6 +51,7 @@ struct Metric {
 
 #[derive(Deserialize)]
 struct Values {
+    /// The value of this run, as opposed to that of gungraun's previous run.
     new: Option<f64>,
 }
 

@@ -34,7 +34,7 @@ enum Verdict {
     New,
     /// In the baseline, but not counted.
     Gone,
-    /// The baseline has other [`BuildEnvironment`].
+    /// The baseline was recorded in a different [`BuildEnvironment`].
     NotComparable,
 }
 
@@ -64,7 +64,8 @@ impl Verdict {
 }
 
 impl Judgement {
-    /// `is_whole` means that all benchmarks were run, so a missing one has been removed.
+    /// Compares `counts` with the baseline. `is_full_run` means that all benchmarks were run, so
+    /// one that is only in the baseline no longer exists.
     pub(super) fn new(
         counts: &[Count],
         baseline: Option<&Baseline>,
@@ -107,7 +108,8 @@ impl Judgement {
         Judgement { lines, differences }
     }
 
-    /// Whether no count has risen, and the baseline is complete.
+    /// Whether no count has risen by more than 3 %, and the baseline lists exactly the benchmarks
+    /// that exist.
     pub(super) fn is_good(&self) -> bool {
         let is_bad =
             |line: &Line| matches!(line.verdict, Verdict::Worse | Verdict::New | Verdict::Gone);

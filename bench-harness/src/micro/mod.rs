@@ -6,9 +6,9 @@
 //! | `checkout` | the repository checkout being measured |
 //! | `toolbox` | the required tools, and how to install them |
 //! | `count` | runs the program `micro` under callgrind |
-//! | `circumstances` | the environment that affects counts, such as the compiler |
+//! | `environment` | the environment that affects counts, such as the compiler |
 //! | `baseline` | the committed counts |
-//! | `judgement` | the comparison: the table, and whether the run fails |
+//! | `comparison` | the comparison with the baseline: the table, and whether the run fails |
 //!
 //! - A count more than 3 % above its baseline fails the run. So does a benchmark without a
 //!   baseline, or a baseline without its benchmark.

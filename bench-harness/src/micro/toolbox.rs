@@ -59,9 +59,9 @@ impl Toolbox {
         Err(MicroError::new(missing.join("\n")))
     }
 
-    /// Returns a cargo command for the checkout, with the environment variables that affect code
-    /// generation removed, such as lints and profiles for other builds. Debug info does not affect
-    /// the code, so an existing build without it is reused.
+    /// Returns a cargo command for the checkout. Environment variables that affect code generation,
+    /// such as `RUSTFLAGS` and profile overrides, are removed. Debug info settings are kept: they
+    /// do not affect the code, and keeping them lets cargo reuse an existing build.
     pub(super) fn cargo(&self, checkout: &Checkout) -> Command {
         let mut command = Command::new(&self.cargo);
         command.current_dir(checkout.root()).env("PATH", &self.path);

@@ -19,7 +19,7 @@ pub(crate) fn table<'a>(records: impl Iterator<Item = &'a Record>) -> String {
     once(line(names)).chain(runs).collect()
 }
 
-/// The table of a run's intervals.
+/// Formats a run's timeline, with one line per interval.
 pub(crate) fn timeline(run: &Record) -> String {
     let names = INTERVAL_COLUMNS.iter().map(|(name, _)| (*name).to_owned());
     let fields = |interval| line(INTERVAL_COLUMNS.iter().map(|(_, field)| field(interval)));

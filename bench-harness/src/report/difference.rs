@@ -5,7 +5,7 @@
 use super::quantity::{bytes, fixed_ratio, plain, rate, time};
 use crate::record::{Interval, Ratios, Record, Spread};
 
-/// A significant ratio that is closer to 1 than this would be printed as 1.00.
+/// The smallest factor that is reported as a difference. A smaller one would be printed as 1.00.
 const VISIBLE: f64 = 1.005;
 
 /// A metric of a run that has a ratio in [`Ratios`].
@@ -122,6 +122,7 @@ impl Difference {
             };
         };
         if interval.is_significant() && factor >= VISIBLE {
+            // Orient the interval like `factor`, which is at least 1.
             let Interval { low, high } = inverted_unless(is_better, interval);
             return Difference {
                 words: times,
@@ -129,6 +130,7 @@ impl Difference {
                 is_better: Some(is_better),
             };
         }
+        // Orient the interval as the first server's value divided by the other's.
         let Interval { low, high } = inverted_unless(is_higher_better, interval);
         Difference {
             words: "no difference".to_owned(),
@@ -137,7 +139,7 @@ impl Difference {
         }
     }
 
-    /// `1.45 times higher (1.38–1.52)`.
+    /// Returns a text such as `1.45 times higher (1.38–1.52)`.
     pub(crate) fn with_interval(&self) -> String {
         format!("{} ({})", self.words, self.interval)
     }

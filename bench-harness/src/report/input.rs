@@ -39,8 +39,8 @@ impl Input {
             error,
         };
         let text = text.trim_start_matches('\u{feff}');
-        // The text is parsed again below, because only errors from parsing text have a line and a
-        // column.
+        // This first pass only detects the kind of file and its schema. The typed pass below parses
+        // the text again, not `value`, because only errors from text have a line and a column.
         let value: Value = serde_json::from_str(text).map_err(broken)?;
         let content = if value.get("cases").is_some() {
             check_schema(path, &value)?;
@@ -68,7 +68,7 @@ impl Input {
     }
 }
 
-/// Recomputes the ratios that lack confidence intervals.
+/// Recomputes the ratios that lack confidence intervals, as in files from before version 0.7.
 fn add_intervals(comparison: &mut Comparison) {
     let first = comparison.servers.first().map_or("", String::as_str);
     for case in &mut comparison.cases {
@@ -84,7 +84,8 @@ fn add_intervals(comparison: &mut Comparison) {
     }
 }
 
-/// A missing schema is accepted here: the second parser reports it as a missing field.
+/// Rejects a schema other than the current one. A missing schema is accepted here, because typed
+/// deserialization reports it later as a missing field.
 fn check_schema(path: &Path, value: &Value) -> Result<(), ReportError> {
     match value.get("schema") {
         Some(found) if found.as_u64() != Some(u64::from(SCHEMA)) => Err(ReportError::Schema {
@@ -95,7 +96,8 @@ fn check_schema(path: &Path, value: &Value) -> Result<(), ReportError> {
     }
 }
 
-/// The records inside a comparison. The second parser reports missing or wrong fields.
+/// The records inside a comparison. Missing or malformed fields are skipped here, and reported by
+/// typed deserialization.
 fn nested_records(comparison: &Value) -> impl Iterator<Item = &Value> {
     list(comparison, "cases")
         .iter()

@@ -18,7 +18,7 @@ pub(super) fn page(parts: &[Part<'_>]) -> String {
     pages.join("\n")
 }
 
-/// A table for each pair of servers, without any other text.
+/// Renders a table for each pair of compared servers, without any other text.
 pub(super) fn brief(parts: &[Part<'_>]) -> String {
     let mut tables = Vec::new();
     for part in parts {
@@ -257,7 +257,8 @@ impl Table {
         }
     }
 
-    /// The first row has the headings, and the last column has text.
+    /// Builds a table from rows, of which the first has the headings. The last column holds text
+    /// and is left-aligned; the others are right-aligned.
     fn of_rows(rows: &[Row]) -> Table {
         let mut head: Vec<_> = rows[0]
             .iter()

@@ -34,7 +34,7 @@ use std::path::{Path, PathBuf};
 
 pub use input::{Content, Input};
 
-/// Reads the inputs and writes the given files. Without any, prints Markdown.
+/// Reads the inputs and writes the given files. If no output file is given, prints Markdown.
 pub fn run(
     inputs: &[PathBuf],
     markdown_file: Option<&Path>,
@@ -78,12 +78,12 @@ fn read_all(paths: &[PathBuf]) -> Result<Vec<Input>, ReportError> {
     paths.iter().map(|path| Input::read(path)).collect()
 }
 
-/// Tables for the summary of a CI job.
+/// Renders a Markdown page, suitable for the summary of a CI job.
 pub fn markdown(inputs: &[Input]) -> Result<String, ReportError> {
     Ok(markdown::page(&digest::parts(inputs)?))
 }
 
-/// A table for each pair of servers, for a page of text.
+/// Renders only a Markdown table for each pair of servers, for embedding in another page.
 pub fn brief(inputs: &[Input]) -> Result<String, ReportError> {
     Ok(markdown::brief(&digest::parts(inputs)?))
 }
@@ -147,7 +147,7 @@ pub enum ReportError {
         path: PathBuf,
         error: serde_json::Error,
     },
-    /// Valid JSON, but neither a run nor a comparison.
+    /// Valid JSON, but not a run, a comparison or a sweep.
     Foreign {
         path: PathBuf,
     },

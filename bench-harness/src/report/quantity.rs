@@ -1,6 +1,7 @@
 //! Formats numbers with three significant digits and a suitable unit.
 //!
-//! A missing or infinite number is a dash. Only zero is shown as zero.
+//! A missing or infinite number is shown as a dash. A tiny positive number is never rounded to
+//! zero.
 
 /// Placeholder for a value that was not measured.
 pub(crate) const ABSENT: &str = "–";
@@ -75,7 +76,7 @@ pub(crate) fn cores(cores: &[usize]) -> String {
     format!("{noun} {}", numbers.join(", "))
 }
 
-/// Formats with the largest unit that gives at least 1 after rounding: 999.7 ns becomes 1 µs.
+/// Formats with the smallest unit that keeps the rounded number below 1000: 999.7 ns becomes 1 µs.
 fn scaled(value: f64, units: &[(f64, &str)]) -> String {
     if !value.is_finite() {
         return ABSENT.to_owned();

@@ -1,4 +1,4 @@
-//! A sweep as a table and a conclusion, for the terminal and for both pages.
+//! A sweep as a table and a conclusion, for the terminal and for the Markdown and HTML pages.
 
 use super::difference::{CPU_PER_MESSAGE, Metric, P50_LATENCY, P99_LATENCY, THROUGHPUT};
 use super::quantity::{ABSENT, counted, plain, rate, time};
@@ -82,7 +82,7 @@ fn remarks(point: &Point) -> String {
         .filter(|it| it.generator_cost.was_bottleneck);
     let is_limited = 2 * limited.count() > point.records.len();
     let remarks = [
-        // An error may be followed by the server's log.
+        // Use only the first line, because an error may be followed by the server's log.
         point.miss.as_deref().and_then(|miss| miss.lines().next()),
         point.sharing.as_deref(),
         is_limited.then_some("limited by the load generator"),

@@ -5,7 +5,8 @@ use crate::record::ThreadCost;
 
 const IN_A_LINE: usize = 4;
 
-/// Prefixes each line with `indent`. Threads that did not run are omitted.
+/// Lists the threads with their CPU times, prefixing each line with `indent`. Threads that did not
+/// run are omitted.
 pub(crate) fn text(threads: &[ThreadCost], indent: &str) -> String {
     let named = |thread: &ThreadCost| format!("{} {}", thread.name, time(thread.cpu_ns as f64));
     let running = threads.iter().filter(|thread| thread.cpu_ns > 0);

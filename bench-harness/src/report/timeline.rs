@@ -6,7 +6,7 @@ use crate::record::Record;
 use crate::scenario::Exchange;
 use crate::timeline::{Counts, Interval};
 
-/// A count of messages, with its name.
+/// The name of a message counter, and a function that reads it.
 type Flow = (&'static str, fn(&Counts) -> u64);
 
 /// Returns the success counters that are nonzero in this run.
@@ -16,7 +16,7 @@ pub(super) fn flows(run: &Record) -> Vec<Flow> {
         ("sent", |counts| counts.sent),
         ("acknowledged", |counts| counts.acknowledged),
     ];
-    // For requests, deliveries would only repeat the replies.
+    // For requests, the delivered count equals the acknowledged count, so it is omitted.
     if run.scenario.exchange == Exchange::Publish {
         flows.push(("delivered", |counts| counts.delivered));
     }
@@ -46,7 +46,8 @@ pub(super) fn rows(run: &Record) -> Vec<Row> {
     rows
 }
 
-/// `12 rejected, 3 reconnects`. Empty for a healthy run.
+/// Lists the nonzero problem counters, such as `12 rejected, 3 reconnects`. Empty for a healthy
+/// run.
 pub(crate) fn problems(counts: &Counts) -> String {
     let found = counts.problems().into_iter().filter(|(_, it)| *it > 0);
     let parts = found.map(|(name, number)| format!("{} {name}", count(number)));

@@ -213,7 +213,8 @@ impl Scenario {
         }
     }
 
-    /// Checks that the work has the connections that it needs, and no others.
+    /// Checks that the JetStream workload has the publishers and subscribers that it needs, and no
+    /// others.
     fn check_roles(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
         let streams = jetstream.streams;
         if jetstream.work.is_answered() {
@@ -342,7 +343,8 @@ impl Scenario {
         }
     }
 
-    /// Only one-way messages of NATS get headers and unanswered reply subjects.
+    /// Checks the share of messages with headers or with unanswered reply subjects. Only one-way
+    /// core NATS messages can have them.
     fn check_envelope(&self, field: &'static str, share: f64) -> Result<(), ScenarioError> {
         range(field, share, 0.0, 1.0)?;
         let other = match self.exchange {
@@ -398,7 +400,8 @@ impl Scenario {
             Sharing::Dealt => 1,
             Sharing::All | Sharing::Groups(_) => subscribers,
         };
-        // Wildcards reduce the number, but by how much is not known here, except for a share of 1.
+        // This is an upper bound: wildcards reduce the number by an unknown amount. The limit is
+        // waived if all subscriptions are wildcards.
         let subscriptions = u64::from(self.subjects.count) * holders;
         if subscriptions > SUBSCRIPTIONS_MAX && self.subjects.wildcard_share < 1.0 {
             fault(
@@ -461,7 +464,7 @@ fn fault(field: &'static str, fault: impl Into<String>) -> Result<(), ScenarioEr
     })
 }
 
-/// The stamp has 16 bits for the publisher.
+/// Maximum number of publishers. The stamp in each payload has 16 bits for the publisher's id.
 const PUBLISHERS_MAX: u32 = 65_535;
 const CONNECTIONS_MAX: u32 = 1_000_000;
 const IN_FLIGHT_MAX: u32 = 100_000;

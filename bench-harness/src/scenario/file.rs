@@ -185,7 +185,7 @@ fn scenario(
     Ok(scenario)
 }
 
-/// The text of an error, with the field's name in files and on the command line.
+/// Formats a scenario error, naming the field as users write it in files and on the command line.
 pub fn explained(error: &ScenarioError) -> String {
     format!("`{}` {}", Form::name_of(error.field), error.fault)
 }
@@ -243,7 +243,7 @@ pub(crate) struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Finds the span of `key` in the table whose header precedes `at`.
+    /// Finds the span of `key` in the table whose header line contains the byte `offset`.
     fn key(&self, mut at: usize, key: &str) -> Option<Range<usize>> {
         let mut lines = self.text.get(at..)?.split_inclusive('\n');
         at += lines.next()?.len();

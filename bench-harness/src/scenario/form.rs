@@ -1,7 +1,7 @@
 //! Scenario options as users write them on the command line and in files. All are optional.
 //!
-//! Several forms can be applied to a [`Scenario`], and the last one wins. This module only checks
-//! that a single form does not contradict itself.
+//! Several sets of options can be applied to a [`Scenario`], and the last one wins. This module
+//! only checks that a single set does not contradict itself.
 
 use super::jetstream::{Ack, JetStream, Storage, Work};
 use super::mqtt::{Session, Version};
@@ -205,7 +205,7 @@ impl Form {
         }
     }
 
-    /// Changes the fields of `scenario` that are set here.
+    /// Overwrites each field of `scenario` for which an option is set.
     pub fn apply(&self, scenario: &mut Scenario) -> Result<(), String> {
         self.contradiction()?;
         set(&mut scenario.about, self.about.clone());
@@ -237,6 +237,7 @@ impl Form {
     }
 
     fn contradiction(&self) -> Result<(), String> {
+        // Each entry holds two mutually exclusive options: a name and whether it is set, twice.
         let pairs = [
             (
                 "sharing",

@@ -185,9 +185,11 @@ pub struct StreamName {
     pub pattern: String,
     /// The prefix of the stream's subjects. It is followed by one number, or two with filters.
     pub front: Vec<u8>,
-    /// The prefix of the subjects to which messages are published.
+    /// The prefix for storing a message. It differs from `subject_prefix` only for a bucket in
+    /// another domain.
     published: Vec<u8>,
-    /// The prefix of the subjects that publishers use. For gets, this is the direct get API.
+    /// The prefix of the subjects that the measured load sends to. It equals `publish_prefix`,
+    /// except for gets, which use the direct get API.
     asked: Vec<u8>,
 }
 
@@ -213,7 +215,8 @@ impl StreamNames {
         }
     }
 
-    /// Clients reach a bucket in another domain through that domain's API prefix.
+    /// Applies a JetStream API prefix. Only buckets are affected: clients reach a bucket in another
+    /// domain through that domain's API prefix.
     pub(super) fn set_api_prefix(&mut self, prefix: &str) {
         if prefix == API_PREFIX || !self.work.has_buckets() {
             return;
@@ -270,6 +273,7 @@ impl StreamNames {
         written.expect("a Vec takes every byte");
     }
 
+    /// Returns the stream of a subject, and the subject's number within that stream.
     fn place(&self, subject: u32) -> (&StreamName, u32) {
         let count = u32::try_from(self.streams.len()).unwrap_or(u32::MAX);
         (&self.streams[(subject % count) as usize], subject / count)

@@ -1,6 +1,7 @@
 //! A scenario describes a load. [`Scenario::check`] must accept it before use.
 //!
-//! It does not say which server or machine to use, so one scenario can compare many of them.
+//! It does not say which server or machine to use, so one scenario can be used to compare many
+//! servers.
 
 mod check;
 pub mod file;
@@ -22,7 +23,7 @@ pub const INBOX_PREFIX: &str = "_INBOX";
 /// The prefix of the JetStream API without a domain.
 pub const API_PREFIX: &str = "$JS.API";
 
-/// Every field has a default, so a file only needs the fields that differ.
+/// A description of a load. Every field has a default, so a file only needs the fields that differ.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Scenario {
@@ -75,8 +76,8 @@ pub enum Sharing {
     /// Each subscriber gets all messages.
     All,
     /// Each subscriber has its own subjects: subscriber `i` of `n` gets the subjects `i`, `i + n`,
-    /// and so on. With as many subjects as publishers and subscribers, and [`Pick::Own`], there are
-    /// `n` separate streams.
+    /// and so on, like dealt cards. With as many subjects as publishers and subscribers, and
+    /// [`Pick::Own`], there are `n` independent publisher-subscriber pairs.
     Dealt,
     /// The number of queue groups. Each group gets every message once.
     Groups(u32),
@@ -88,9 +89,9 @@ pub enum Exchange {
     /// One-way messages.
     Publish,
     /// Each message is a request, which one subscriber answers with the same payload. At
-    /// saturation, each publisher has at most `in_flight` outstanding requests. With a rate, it
-    /// does not wait for responses. With [`Scenario::jetstream`], a stream responds, and the limit
-    /// applies even with a rate.
+    /// saturation, each publisher has at most `in_flight` outstanding requests. At a fixed rate,
+    /// the limit does not apply. With [`Scenario::jetstream`], a stream responds instead of a
+    /// subscriber, and the limit always applies.
     Request { in_flight: u32 },
 }
 

@@ -47,7 +47,7 @@ impl Mqtt {
     }
 }
 
-/// `MQTT 5, QoS 1, window 256, persistent`.
+/// Formats as in `MQTT 5, QoS 1, window 256, persistent`.
 impl fmt::Display for Mqtt {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let version = match self.version {

@@ -1,5 +1,6 @@
 //! The notation of numbers in scenarios: `1M`, `250ms`, `16..4096`, `zipf:1.1`. It is the same on
-//! the command line and in files. [`Scenario::check`](super::Scenario::check) checks their ranges.
+//! the command line and in files. [`Scenario::check`](super::Scenario::check) checks the ranges of
+//! the parsed values.
 
 use super::{Ack, Pick, Rate, Share, Sharing, Size, Storage, Work};
 use serde::de::{self, Deserialize, Deserializer, Visitor};
@@ -271,7 +272,8 @@ fn plain(text: &str) -> Option<f64> {
     text.replace('_', "").parse().ok()
 }
 
-/// Converts to an integer, if `number` is one that a double represents exactly.
+/// Converts `number` to an integer, if it is whole, not negative, and below 2^53, where an `f64` is
+/// still exact.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

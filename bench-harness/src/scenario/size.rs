@@ -42,12 +42,12 @@ enum Lengths {
         first: u32,
         count: u32,
     },
-    /// Lengths with their cumulative weights, which sum to 1.
+    /// Pairs of a cumulative weight and a length. The weights are normalized, so the last one is 1.
     Mix(Vec<(f64, u32)>),
 }
 
 impl Sizes {
-    /// The size must be valid.
+    /// Creates a generator. `size` must have passed `Scenario::check`.
     pub fn new(size: &Size, seed: u64) -> Sizes {
         let lengths = match size {
             _ if size.fixed().is_some() => Lengths::Fixed(size.least()),

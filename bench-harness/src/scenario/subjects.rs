@@ -7,8 +7,8 @@
 //! - A class is divided into *blocks*, whose subjects differ only in the last token, so that one
 //!   wildcard matches a block. Each subject matches exactly one subscription of a subscriber, so a
 //!   server must not deliver it twice.
-//! - All names start with the scenario's prefix and the run's tag, so they do not collide with
-//!   other clients. The exception is a subject named by the user.
+//! - All names start with the scenario's prefix and the run's tag (a few random letters), so they
+//!   do not collide with other clients. The exception is a subject named by the user.
 //!
 //! For example, with a depth of three, `runtag.0x12.5` is subject 5 of block 12 in class 0. A
 //! greater depth inserts tokens before these.
@@ -95,8 +95,8 @@ impl Names {
         format!("{}.{publisher}.", self.inbox_root)
     }
 
-    /// The prefix of reply subjects that no client subscribes to. With four more characters, its
-    /// last token is as long as in the inboxes of client libraries.
+    /// The prefix of reply subjects that no client subscribes to. Once the caller has appended four
+    /// characters, its last token is as long as in the inboxes of client libraries.
     pub fn unanswered_inbox(&self) -> String {
         format!("{}NeverAnswers", self.inbox_root)
     }
@@ -205,7 +205,8 @@ impl Names {
         String::from_utf8_lossy(&pattern).into_owned()
     }
 
-    /// The name up to the block; with a depth of 1, up to the subject.
+    /// Appends the part of a name that precedes the block number or, with a depth of 1, the subject
+    /// number.
     fn write_prefix(&self, class: u32, is_filler_wild: bool, out: &mut Vec<u8>) {
         out.extend_from_slice(self.root.as_bytes());
         if self.depth > 2 {
@@ -218,7 +219,7 @@ impl Names {
                 out.extend_from_slice(b"part.")
             }
         }
-        // The class is a number, and the tag before it ends with a letter.
+        // No separator is needed before the class number, because the tag ends with a letter.
         put(out, format_args!("{class}x"));
     }
 }
@@ -316,7 +317,8 @@ impl Picker {
                 next: first,
             },
             _ if count == 1 => Order::InTurn { next: 0 },
-            // Verification needs to know the last value of a key.
+            // Each publisher puts only its own keys, so that verification knows each key's last
+            // value.
             Pick::Uniform if has_own => Order::UniformOwn {
                 first,
                 step: scenario.publishers,
@@ -378,8 +380,8 @@ impl Picker {
 struct Zipf {
     count: f64,
     exponent: f64,
-    /// The area up to the end of the first subject, without its step, and up to the end of the last
-    /// one.
+    /// The range from which areas are sampled. `first_area` is the integral up to 1.5, minus the
+    /// first subject's weight of 1. `last_area` is the integral up to `count + 0.5`.
     first: f64,
     last: f64,
     /// A sample within this distance of its subject is always below the step, and so accepted.

@@ -17,7 +17,8 @@ const NAME: &str = "localhost";
 pub(super) const CERTIFICATE: &str = "certificate.pem";
 pub(super) const KEY: &str = "key.pem";
 
-/// Creates the files in `directory`.
+/// Writes a new certificate and its key into `directory`. Returns client settings that trust the
+/// certificate.
 pub(super) fn create(directory: &Path) -> io::Result<Tls> {
     let made = generate_simple_self_signed([NAME.to_owned()]).map_err(io::Error::other)?;
     let CertifiedKey { cert, signing_key } = made;

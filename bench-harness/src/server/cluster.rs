@@ -1,13 +1,14 @@
 //! Starts several servers of one kind as a cluster, and waits until messages flow between all of
 //! them.
 //!
-//! - A cluster of one is a plain server, without the arguments for routes.
+//! - With routes, a cluster of one is a plain server, started without route arguments.
 //! - Each server is given only the first server, the seed, and discovers the others from it. With a
 //!   full list, the early servers would redial during the measurement.
-//! - With JetStream, each server gets the full list, because it determines the number of votes in
-//!   the first election. The cluster is ready when it can create a replicated stream.
-//! - Servers with a [`Topology`] other than routes also count as a cluster. A single such server is
-//!   a hub.
+//! - With JetStream, each server gets the full list, because the list's length determines the
+//!   number of votes in the first election. The cluster is ready when it can create a replicated
+//!   stream.
+//! - Servers with a [`Topology`] other than routes also count as a cluster. A single server with
+//!   leaf node topology is a hub.
 
 use super::monitor;
 use super::port::free_port;
@@ -34,7 +35,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `size` servers, which share these cores.
+    /// Starts `size` instances of the server that `server` describes. They all share `cores`.
     pub fn start(
         server: &Server,
         size: u16,
@@ -44,6 +45,7 @@ impl Cluster {
     ) -> Result<Cluster, StartError> {
         server.check(size).map_err(StartError::Program)?;
         let is_plain = size == 1 && server.topology.is_routes();
+        // A standalone server has no members.
         let members = (1..=size).filter(|_| !is_plain).map(Member::new);
         let members = members.collect::<io::Result<Vec<_>>>();
         let members = members.map_err(|error| StartError::World {
@@ -54,7 +56,8 @@ impl Cluster {
         let servers = match server.topology {
             _ if is_plain => vec![RunningServer::start(server, cores)?],
             Topology::Routes => members.iter().map(start).collect::<Result<_, _>>()?,
-            // Start the dialled server first, because a failed dial is retried only after a second.
+            // The other servers dial the last one, so start in reverse order: a failed dial is
+            // retried only after a second.
             Topology::Leaf | Topology::Gateway => {
                 let servers: Result<Vec<_>, _> = members.iter().rev().map(start).collect();
                 servers?.into_iter().rev().collect()
@@ -116,6 +119,7 @@ impl Cluster {
         for &position in positions {
             self.servers[position].send_kill();
         }
+        // All servers have been signalled. Now wait for each to exit.
         for &position in positions {
             self.servers[position].kill();
         }

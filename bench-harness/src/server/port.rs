@@ -6,8 +6,9 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The ports to choose from. Linux's ephemeral ports start at 32,768. In that range, a client could
-/// take the port before the server does, or even connect to itself while it waits for the server.
+/// The ports to choose from. Linux's ephemeral ports start at 32,768. In the ephemeral range, a
+/// client could take the port before the server does, or even connect to itself while it waits for
+/// the server.
 const RANGE: Range<u16> = 10_000..32_768;
 
 /// Returns a free port on 127.0.0.1. Each call in this process returns a different one.

@@ -127,7 +127,8 @@ impl RunningServer {
         self.forget();
     }
 
-    /// The first half of [`kill`](Self::kill), which does not wait.
+    /// Sends SIGKILL to the listening process without waiting for it to exit. [`kill`](Self::kill)
+    /// also waits.
     pub(super) fn send_kill(&mut self) {
         // The PID of a process that has exited may have been reused.
         if self.ended().is_none() {
@@ -141,6 +142,7 @@ impl RunningServer {
         signal(self.serving, Signal::STOP);
         let begun = Instant::now();
         let status = format!("/proc/{}/status", self.serving);
+        // The kernel reports a stopped process as state `T`.
         while !fs::read_to_string(&status)?.contains("State:\tT") {
             if begun.elapsed() > END_WITHIN {
                 return Err(io::Error::other("SIGSTOP does not stop the server"));
@@ -230,7 +232,7 @@ fn lock_alive() -> MutexGuard<'static, Vec<u32>> {
 pub fn terminate_all_servers() {
     for pid in lock_alive().iter() {
         signal(*pid, Signal::TERM);
-        // A paused server would never see the first signal.
+        // A server stopped by SIGSTOP handles the SIGTERM only after it is continued.
         signal(*pid, Signal::CONT);
     }
 }
@@ -390,8 +392,8 @@ fn log_of(directory: &Path) -> PathBuf {
     directory.join("server.log")
 }
 
-/// Returns the first and last lines of the log. Some servers report the error first, and then print
-/// all their options.
+/// Returns the first and last lines of the log. The first lines matter because some servers report
+/// the error first, and then print all their options.
 fn excerpt(path: &Path) -> String {
     let text = fs::read(path).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);

@@ -58,7 +58,8 @@ pub struct Server {
     /// replaced too.
     #[serde(default)]
     pub replicated: Vec<String>,
-    /// Arguments that are added with leaf nodes or gateways, whose blocks are in `{config}`.
+    /// Arguments that are added for leaf nodes or gateways. They pass the configuration file
+    /// `{config}`, which has the blocks for these links.
     #[serde(default)]
     pub linked: Vec<String>,
     /// The text of the configuration file `{config}`.
@@ -75,8 +76,10 @@ pub struct Server {
     pub websocket: bool,
     #[serde(default)]
     pub ready: Ready,
+    /// How to install the program. Shown if it is not found.
     #[serde(default)]
     pub get: String,
+    /// The features that this server lacks.
     #[serde(default)]
     pub cannot: Vec<Capability>,
     /// The path of the program, if the user has set it.
@@ -102,7 +105,8 @@ pub enum Wire {
     Mqtt,
 }
 
-/// The readiness probe for a started server.
+/// The readiness probe for a started server: write `send`, and expect a response that starts with
+/// `expect`. It must succeed before `within` has elapsed.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Ready {
@@ -199,6 +203,7 @@ fn parse(origin: &str, text: &str) -> Result<BTreeMap<String, Server>, FileError
 }
 
 impl Server {
+    /// All keys allowed in a server file, for suggesting the closest one after a typo.
     const NAMES: [&str; 17] = [
         "about",
         "protocol",

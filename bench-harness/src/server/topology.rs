@@ -1,7 +1,8 @@
 //! How started servers are connected: by routes, as a leaf node and its hub, or by gateways.
 //!
-//! Leaf nodes and gateways have no flags, so their blocks go into a configuration file. The first
-//! server dials the last one, which starts first and is not given any other server's address.
+//! Leaf nodes and gateways have no command-line flags, so their blocks go into a configuration
+//! file. The first server dials the last one, which starts first and is not given any other
+//! server's address.
 
 use super::cluster::Member;
 use serde::{Deserialize, Serialize};

@@ -49,7 +49,7 @@ impl FromStr for ExtraConfig {
     }
 }
 
-/// The files of one kind of server under one load.
+/// Generates the configuration files for one kind of server under one load.
 #[derive(Debug)]
 pub(super) struct Files<'a> {
     pub(super) load: Load,

@@ -1,4 +1,5 @@
-//! The loads: their servers, their connections, their rates and their goals.
+//! The loads of the `shares` command: their servers, connections, rates and goals. A goal is the
+//! largest share of the server's CPU time that its busiest thread should take.
 
 use crate::load::Pair;
 use crate::scenario::file::ScenarioFile;
@@ -84,9 +85,9 @@ impl Load {
         1 + usize::from(self.has_accounts())
     }
 
-    /// Returns the endpoints of the client pairs. With accounts, positions enumerate each server in
-    /// the first account, then in the second, and so on. With leaf nodes, position 1 is the hub's
-    /// leaf node port.
+    /// Returns the endpoint indexes that publishers and their subscribers connect to. With
+    /// accounts, endpoint `2 * account + server` is that account on that server. With leaf nodes,
+    /// endpoint 1 is the hub's leaf node port.
     pub(super) fn pairs(self) -> Vec<Pair> {
         let pair = |from, to| Pair { from, to };
         let both_ways = |there: Vec<Pair>| {
@@ -113,8 +114,8 @@ impl Load {
         }
     }
 
-    /// Returns the scenario, or `None` for the connection load. The rates are low enough for two
-    /// cores, including the generator.
+    /// Returns the scenario, or `None` for `TlsReconnect`, which only opens connections. The rates
+    /// are low enough for two cores, including the generator.
     pub(super) fn scenario(self) -> Option<Scenario> {
         let devices = |session| Scenario {
             mqtt: Some(Mqtt {

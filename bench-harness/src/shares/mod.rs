@@ -1,6 +1,6 @@
 //! Measures the busiest thread's share of a server's CPU time, for each kind of load and each shard
-//! count. A few cores cannot show the throughput of many, but they do show which thread does the
-//! work.
+//! count. A machine with few cores cannot measure many-core throughput, but it does show how the
+//! work is divided among threads.
 //!
 //! | module | contents |
 //! |---|---|
@@ -10,8 +10,8 @@
 //! | `sample` | one load on one kind of server |
 //! | `table` | the result as text |
 //!
-//! - Each publisher has a fixed rate. At saturation, the kernel gives all threads equal time, and
-//!   an overloaded thread would just forward fewer messages.
+//! - Each publisher has a fixed rate. Saturation would hide an imbalance: the kernel then gives all
+//!   threads equal time, and an overloaded thread would just forward fewer messages.
 //! - A load that fails has no results for that server, and the other loads still run.
 
 mod config;
@@ -39,7 +39,8 @@ pub const BASELINE: &str = "baseline";
 /// The settings of all loads.
 #[derive(Debug)]
 pub struct Plan {
-    /// The first server is compared with the others. Each has `linked` arguments.
+    /// The first server is compared with the others. Each must have `linked` arguments, which pass
+    /// it a configuration file.
     pub servers: Vec<Server>,
     pub loads: Vec<Load>,
     pub shards: Vec<u8>,
@@ -50,7 +51,7 @@ pub struct Plan {
     pub warm_up: Duration,
     pub duration: Duration,
     pub tls_clients: u32,
-    /// The cores of all servers. Empty: all.
+    /// The cores to pin all servers to. If empty, they are not pinned.
     pub cores: Vec<usize>,
     pub rounds: usize,
 }

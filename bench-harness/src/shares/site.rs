@@ -1,6 +1,7 @@
 //! The running servers of one load, and how its connections reach them.
 //!
-//! Peers are real servers with one shard each. Leaf nodes are connections of the generator.
+//! The peers of the server under test are real servers with one shard each. Leaf nodes are
+//! simulated by connections of the load generator.
 
 use super::config::{Files, user};
 use super::loads::{ACCOUNTS, Load};
@@ -85,7 +86,7 @@ impl Drop for Site {
     }
 }
 
-/// Whether its program is a build of Trunkline.
+/// Whether the server's program is a build of Trunkline.
 fn has_shards(server: &Server) -> bool {
     let program = Path::new(&server.command[0]).file_name();
     program.is_some_and(|name| name.to_string_lossy().starts_with(TRUNKLINE))

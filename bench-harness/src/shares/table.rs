@@ -1,5 +1,5 @@
-//! Formats shares for the terminal: one line per load, shard count and server, with the medians of
-//! the rounds.
+//! Formats the busiest thread's share of the CPU time for the terminal: one line per load, shard
+//! count and server, with the medians of the rounds.
 
 use crate::columns::{Row, align, row};
 use crate::record::{ShareCase, ShareSample, Shares, Spread};
@@ -89,6 +89,7 @@ fn line(case: &ShareCase, server: &str) -> Row {
         or_absent(case.goal.map(|it| format!("≤ {:.0} %", it * 100.0))),
     ]);
     if let Some(ratio) = case.ratios.get(server) {
+        // `false`: for CPU time, lower is better.
         let difference = Difference::of(ratio, false);
         row.extend([difference.words, difference.interval]);
     }

@@ -29,7 +29,8 @@ pub(super) fn during<T>(
             let settings = Settings::default();
             load::run(&scenario, server, &settings, &mut Signal(sender), &is_over)
         });
-        // Fails if the load has ended. Its result says why.
+        // Wait for the load to start. This fails if the load has already ended, and `join` below
+        // then returns its error.
         let _ = begun.recv();
         let result = event();
         thread::sleep(AFTERMATH);

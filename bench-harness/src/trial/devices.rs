@@ -93,6 +93,7 @@ impl IdleDevices {
         let mut next = Duration::ZERO;
         while begun.elapsed() < time {
             while next <= begun.elapsed() {
+                // In MQTT, `Wire::flush` sends a `PINGREQ`.
                 fleet.send(*pinged % self.count as usize, Wire::flush)?;
                 *pinged += 1;
                 next += pause;
@@ -154,7 +155,8 @@ impl Trial for Sessions {
         server.wait_until_ready(stage.server)?;
         let mut sender = single(stage, &of_sender)?;
         values.push((STARTED, ns_between(begun, Instant::now())));
-        // The devices do not subscribe again.
+        // The devices do not subscribe again, because their sessions must have kept the
+        // subscriptions.
         let rejoin = || Fleet::open(&target, &options, repeat_n(Vec::new(), count), stop);
         let (mut fleet, back_ns, cpu_ns) = timed(stage, rejoin)?;
         values.extend([(BACK, back_ns), (BACK_CPU, cpu_ns)]);
@@ -195,7 +197,8 @@ pub(super) fn memory_bytes(stage: &Stage<'_>) -> std::io::Result<f64> {
     Ok(ProcessMonitor::new(stage.cluster.pids()[0])?.memory_before_bytes() as f64)
 }
 
-/// Runs `work`. Returns its result, its duration, and the server's CPU time during it.
+/// Runs `work`. Returns its result, its duration, and the server's CPU time during it, both in
+/// nanoseconds.
 pub(super) fn timed<T>(
     stage: &Stage<'_>,
     work: impl FnOnce() -> Result<T, Box<dyn Error>>,

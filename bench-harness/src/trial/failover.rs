@@ -44,7 +44,8 @@ impl Trial for Failover {
 
         let victim = &mut stage.cluster.servers[0];
         thread::scope(|scope| {
-            // `kill` waits for the process to exit, which the client must not wait for.
+            // Kill on another thread, because `kill` blocks until the process has exited, and the
+            // client must react before that.
             let killer = scope.spawn(|| {
                 let killed = Instant::now();
                 victim.kill();
@@ -71,7 +72,7 @@ impl Trial for Failover {
     }
 }
 
-/// The first of the other servers that the URLs name.
+/// Returns the first peer of `target` that appears in `urls`.
 fn advertised<'a>(target: &'a Target, urls: &[String]) -> Result<&'a Target, String> {
     let named = |url: &String| {
         let mut others = target.others.iter();

@@ -1,8 +1,9 @@
 //! Many fake leaf nodes on one thread, which implement only the minimum that a hub requires.
 //!
 //! Each logs in, announces one subject of its own, and responds to pings. It offers no compression.
-//! It requests isolation and announces no loop detection subject: the hub would otherwise propagate
-//! both kinds of subjects to every other leaf node, which makes 10^8 lines for 10,000 of them.
+//! It requests isolation and announces no loop detection subject. Otherwise the hub would propagate
+//! each node's own subject and its loop detection subject to every other node, which is on the
+//! order of 10^8 lines for 10,000 nodes.
 
 use crate::wire::leaf;
 use mio::net::TcpStream;
@@ -169,7 +170,8 @@ impl Leaf {
         }
     }
 
-    /// Handles the complete lines. The messages of the trial are empty, so they are lines too.
+    /// Handles the complete lines. The trial's messages have empty payloads, so they can be parsed
+    /// as lines too.
     fn answer(&mut self) -> Done {
         let end = memchr::memrchr(b'\n', &self.unread).map_or(0, |last| last + 1);
         let lines: Vec<u8> = self.unread.drain(..end).collect();

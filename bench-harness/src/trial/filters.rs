@@ -1,7 +1,8 @@
 //! Filters with a wildcard in the middle, over many retained messages of MQTT.
 //!
-//! Each site has [`TOPICS`] topics. `site/+/x` matches one of each site, and `site/+/alarm` only
-//! one of the last site, so its cost is that of the search.
+//! Each site has [`TOPICS_PER_SITE`] topics. `site/+/x` matches one topic of every site.
+//! `site/+/alarm` matches a single topic, in the last site, so it measures only the cost of the
+//! search.
 
 use super::devices::{options, single, timed};
 use super::{Metric, Stage, Trial, Values};
@@ -74,7 +75,8 @@ impl Filters {
         }
     }
 
-    /// Returns the elapsed and CPU time for reading the topic `name` of all sites from `first` on.
+    /// Returns the median elapsed time and CPU time for reading the topic `topic_name` of all sites
+    /// from `first_site` on.
     fn read(
         &self,
         stage: &Stage<'_>,
@@ -89,7 +91,8 @@ impl Filters {
         };
         let mut times_ns = Vec::new();
         let mut costs_ns = Vec::new();
-        // Closing a client would cost the server time during the next sample.
+        // Keep all clients open, because closing one would cost the server time during the next
+        // sample.
         let mut readers = Vec::new();
         for sample in 0..SAMPLES {
             let mut reader = single(

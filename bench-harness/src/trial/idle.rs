@@ -64,7 +64,7 @@ impl Trial for Idle {
         let all: Vec<usize> = (0..stage.cluster.servers.len()).collect();
         let killed = Instant::now();
         if self.is_killing {
-            // The client is on the first server.
+            // Kill the last server, because the client is connected to the first.
             stage.cluster.kill(&all[all.len() - 1..]);
         }
         let publish = |stream| (format!("{}.new", name(stream)), "x".to_owned());

@@ -52,6 +52,7 @@ impl Trial for LeaderLoss {
         let leader = self.publish_on_follower(stage, &mut writer)?;
         let killed = Instant::now();
         stage.cluster.servers[leader].kill();
+        // `probe` returns once a new message has been acknowledged.
         writer.probe()?;
         let mut values = vec![(KILLED, ns_between(killed, Instant::now()))];
 
@@ -77,8 +78,8 @@ impl Trial for LeaderLoss {
 }
 
 impl LeaderLoss {
-    /// Moves the writer to a follower's server, and publishes for a moment. Returns the position of
-    /// the leader.
+    /// Moves the writer to a follower's server, and publishes for a moment. Returns the leader's
+    /// index in `cluster.servers`.
     fn publish_on_follower(
         &self,
         stage: &Stage<'_>,

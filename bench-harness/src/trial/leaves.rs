@@ -80,6 +80,7 @@ impl Leaves {
         Ok((cost.user_ns + cost.system_ns) as f64 / begun.elapsed().as_secs_f64())
     }
 
+    /// Publishes a message to each leaf node's subject, and waits until all have received it.
     fn verify(&self, stage: &Stage<'_>, leaves: &mut FakeLeaves<'_>) -> Result<(), Box<dyn Error>> {
         let mut client = SingleClient::open(&stage.cluster.target, "leaves", Vec::new())?;
         for number in 0..self.count as usize {

@@ -1,5 +1,5 @@
 //! Trials, which cause one event in a fresh cluster and measure how long the cluster takes to
-//! handle it. Several kinds of servers alternate, as in a comparison.
+//! handle it. To compare several server programs, the trial is run on each of them in turn.
 //!
 //! | module | contents |
 //! |---|---|
@@ -83,7 +83,7 @@ pub trait Trial {
 #[derive(Debug)]
 pub struct Stage<'a> {
     pub cluster: Cluster,
-    /// The kind of the cluster's servers, and their cores.
+    /// The description from which the cluster's servers were started.
     pub server: &'a Server,
     pub cores: &'a [usize],
     pub stop: &'a AtomicBool,
@@ -105,7 +105,7 @@ pub struct Plan {
     /// The first server is compared with the others.
     pub servers: Vec<Server>,
     pub cluster_size: u16,
-    /// The cores of all servers. Empty: all.
+    /// The cores to pin all servers to. If empty, they are not pinned.
     pub cores: Vec<usize>,
     pub rounds: usize,
 }
@@ -196,7 +196,8 @@ fn once(
     })
 }
 
-/// Computes each metric's ratios within each round. A value of zero has no ratio.
+/// Computes each metric's ratio between two servers, round by round. Above 1, `first` is better.
+/// Rounds with a zero value are skipped.
 fn ratios(
     figures: &[Metric],
     rounds: &[Round],

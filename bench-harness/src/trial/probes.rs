@@ -2,9 +2,9 @@
 //!
 //! - A subscription is known if a message to it is delivered. It is gone if a request to it gets
 //!   "no responders".
-//! - Probing starts with one subject, and uses more only after success. nats-server caches each
-//!   subject, and compares each changed wildcard with its whole cache, so probing many subjects at
-//!   once would slow it down.
+//! - Probing starts with one subject, and uses more only after success. The reason is that
+//!   nats-server caches each published subject, and scans its whole cache whenever a wildcard
+//!   subscription changes. Probing many subjects at once would slow it down.
 
 use crate::load::propagation::{WITHIN, repeat};
 use crate::load::{LoadError, SingleClient, Target, tag};
@@ -81,7 +81,8 @@ impl Answers {
         Answers(vec![false; count])
     }
 
-    /// Returns the probes to send now: at most one more than the number of consecutive successes.
+    /// Returns the indexes of the probes to send now. If the first `n` probes have succeeded, these
+    /// are the unfinished ones among the next `n + 1`.
     fn wanted(&self) -> impl Iterator<Item = usize> {
         let first = self.0.iter().take_while(|is_done| **is_done).count();
         (first..self.0.len().min(2 * first + 1)).filter(|index| !self.0[*index])

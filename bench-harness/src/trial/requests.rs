@@ -10,7 +10,8 @@ use std::error::Error;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// Returns once `count` requests have succeeded. `request` makes the subject and the body of one.
+/// Returns once `count` requests have succeeded. `request` returns the subject and the body for a
+/// request number.
 pub(super) fn repeat_until_done(
     server: &Target,
     count: u64,
@@ -66,6 +67,7 @@ pub(super) fn repeat_until_done(
     Ok(())
 }
 
+/// Returns the reason if the response reports a failure, or `None` on success.
 fn refusal(message: &Message<'_>) -> Option<String> {
     if message.is_no_responders {
         return Some("no responders".to_owned());

@@ -41,7 +41,7 @@ pub struct Storm {
 }
 
 impl Storm {
-    /// `subscriptions` is at least 1.
+    /// Prepares the patterns. `subscriptions` must be at least 1.
     pub fn new(subscriptions: u32, is_joining: bool, has_bystanders: bool) -> Storm {
         let mut rng = Rng::new(1);
         Storm {
@@ -137,7 +137,8 @@ impl Storm {
         Ok(subscriber)
     }
 
-    /// `idle_bytes`: the memory of the remote server without the subscriptions.
+    /// Returns the CPU and memory costs per subscription. `idle_bytes` is the remote server's
+    /// memory without the subscriptions.
     fn costs(&self, watches: &[ProcessMonitor], idle_bytes: u64) -> Option<[(Metric, f64); 3]> {
         let count = self.patterns.len() as u64;
         let cost = |watch: &ProcessMonitor| watch.cost(count, None);
@@ -151,7 +152,8 @@ impl Storm {
         ])
     }
 
-    /// Calls `event`. With bystanders, adds their latency as `figure`.
+    /// Calls `event`. If `has_bystanders` is set, unrelated clients of `remote` exchange messages
+    /// meanwhile, and their p99 latency is added as `metric`.
     fn observed<T>(
         &self,
         remote: &Target,

@@ -69,6 +69,7 @@ impl Trial for Streaming {
         client.publish(1, 1)?;
         let ((), publish_ns, publish_cpu_ns) = timed(stage, || client.publish(2, last))?;
         let ((), consume_ns, consume_cpu_ns) = timed(stage, || client.consume(1, last))?;
+        // Reopen the durable, and check that it resumes with the next message.
         client.publish(last + 1, last + 1)?;
         client.consume(last + 1, last + 1)?;
         Ok(vec![
@@ -119,7 +120,7 @@ impl<'a> Client<'a> {
         Err("it does not serve NATS Streaming with the cluster id test-cluster".into())
     }
 
-    /// Publishes the messages that get these sequences, and waits for their acks.
+    /// Publishes the messages with sequences `first..=last`, and waits for their acks.
     fn publish(&mut self, first: u64, last: u64) -> Outcome<()> {
         let subject = format!("{}.{CHANNEL}", self.subjects.publish_prefix);
         let mut message = Publish {
@@ -259,7 +260,7 @@ impl<'a> Client<'a> {
         })
     }
 
-    /// Answers heartbeats, and passes on all other messages.
+    /// Reads once. Responds to heartbeats, and passes all other messages to `on_message`.
     fn receive(
         &mut self,
         wait: Duration,

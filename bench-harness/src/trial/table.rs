@@ -38,7 +38,8 @@ pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
     )
 }
 
-/// Returns `None` if the metric was not measured for the first server.
+/// Formats one metric for all servers. Returns `None` if the metric was not measured for the first
+/// server.
 fn row(figure: &Metric, trials: &Trials) -> Option<Row> {
     let show = match figure.key.rsplit('_').next() {
         _ if figure.is_rate() => rate,
@@ -53,6 +54,7 @@ fn row(figure: &Metric, trials: &Trials) -> Option<Row> {
             .filter_map(|round| figure.of(round, server))
             .collect();
         let median = Spread::of(&each).map(|spread| show(spread.median));
+        // Only the first server has no ratios.
         let Some(ratios) = trials.ratios.get(server) else {
             row.push(median?);
             continue;

@@ -84,7 +84,8 @@ impl<'a> Writer<'a> {
                 moved = Instant::now();
                 answered = Instant::now();
             } else if answered.elapsed() > GIVE_UP_AFTER {
-                // Another election dropped these messages, or the stream rejected them.
+                // Another election dropped the messages in flight, or the stream rejected them.
+                // Stop counting them, and open a new window.
                 first = self.ledger.end();
                 waiting = 0;
                 answered = Instant::now();
@@ -97,7 +98,7 @@ impl<'a> Writer<'a> {
     /// Fails unless the stream has each acknowledged message exactly once, at its acknowledged
     /// sequence.
     pub(super) fn verify(mut self) -> Result<(), Box<dyn Error>> {
-        // A leader that was paused may have responded in the meantime.
+        // First read any late acks from a leader that was paused.
         while self.receive(0)?.all > 0 {}
         let mut ledgers = [&mut self.ledger];
         // Messages for a paused leader may arrive after any number of later ones.

@@ -1,7 +1,8 @@
-//! The protocol lines in which a fake leaf node differs from a NATS client.
+//! The protocol lines in which a fake leaf node (a generator connection that poses as one) differs
+//! from a NATS client.
 //!
-//! It logs in as nats-server does, offers no compression, and announces no loop detection subject.
-//! The hub's second `INFO` means that it has accepted the leaf node.
+//! The fake leaf node logs in as nats-server does, offers no compression, and announces no loop
+//! detection subject. The hub's second `INFO` means that the hub has accepted the leaf node.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -11,7 +12,7 @@ const OPERATIONS: [&[u8]; 3] = [b"LMSG ", b"LS+ ", b"LS- "];
 /// Returns the `CONNECT` that responds to the hub's first `INFO`. An isolated leaf node is not sent
 /// the other leaf nodes' subscriptions.
 pub(crate) fn connect(is_isolated: bool) -> String {
-    // A hub keeps only one leaf node of each name.
+    // Each name must be unique, because a hub keeps only one leaf node per name.
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let name = format!("fake-{}", COUNT.fetch_add(1, Relaxed));
     let connect = serde_json::json!({

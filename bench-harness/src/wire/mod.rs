@@ -3,8 +3,8 @@
 //! - A driver ([`Wire`]) holds the state of one connection. It never blocks and reads no clock.
 //! - Callers use NATS subjects and patterns (`a.b`, `*`, `>`). A driver translates them to its
 //!   protocol, and its events use the translated form ([`Wire::native_subject`]).
-//! - A server responds to a flush only after everything sent before it, so the response means that
-//!   all subscriptions and publishes have been handled.
+//! - A server responds to a flush (a round trip such as `PING`) only after everything sent before
+//!   it, so the response means that all subscriptions and publishes have been handled.
 
 pub(crate) mod decimal;
 pub(crate) mod leaf;
@@ -47,8 +47,8 @@ pub struct Credentials {
     pub token: Option<String>,
     /// Only for NATS.
     pub signer: Option<Signer>,
-    /// NATS only: connect as a fake leaf node, without a user. It supports only one-way messages
-    /// without headers, and no queue groups.
+    /// NATS only: connect as a fake leaf node, without a user. Such a connection supports only
+    /// one-way messages without headers, and no queue groups.
     pub is_leaf: bool,
 }
 
@@ -92,7 +92,9 @@ pub trait Wire: Sized + Send + 'static {
     /// Appends the client's first bytes, if the protocol has the client send first.
     fn open(&mut self, out: &mut Vec<u8>);
 
-    /// Parses the handshake. The next call gets the bytes that were not consumed, and new ones.
+    /// Parses the server's handshake bytes, and appends any response to `out`. Returns the number
+    /// of bytes consumed and the new state. The next call must pass the unconsumed bytes, followed
+    /// by any new ones.
     fn handshake(&mut self, received: &[u8], out: &mut Vec<u8>) -> (usize, Handshake);
 
     /// Appends a subscribe. `id` must be nonzero and unique on this connection. `group` requires

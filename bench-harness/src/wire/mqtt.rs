@@ -121,6 +121,7 @@ impl Wire for Mqtt {
         body.extend_from_slice(&[LEVEL_3_1_1 + u8::from(options.is_version_5), flags]);
         body.extend_from_slice(&options.keep_alive_s.to_be_bytes());
         if options.is_version_5 && options.is_persistent {
+            // 5 is the length of the properties: one id byte and a 4-byte value.
             body.extend_from_slice(&[5, SESSION_EXPIRY]);
             body.extend_from_slice(&SESSION_EXPIRY_S.to_be_bytes());
         } else {
@@ -253,7 +254,7 @@ impl Mqtt {
             self.answer(if qos == 1 { PUBACK } else { PUBREC }, *id);
         }
         Some(match subject {
-            // The version, which arrived late.
+            // A late message on the version topic, which is not part of the load.
             [b'$', ..] => Event::Other,
             _ => Event::Message(Message {
                 subscription: None,
@@ -317,7 +318,8 @@ impl Mqtt {
     /// Whether `received` could be the start of a CONNACK, or one was already received. If not, the
     /// server uses another protocol.
     fn could_be_connack(&self, received: &[u8]) -> bool {
-        // In version 5, the length varies.
+        // The remaining length is 2 in MQTT 3.1.1. In version 5 it varies, so only the first byte
+        // is compared.
         let known = if self.options.is_version_5 { 1 } else { 2 };
         let beginning = &received[..received.len().min(known)];
         self.is_accepted || [CONNACK, 2].starts_with(beginning)
@@ -350,6 +352,7 @@ impl Mqtt {
     fn handle_connack(&mut self, body: &[u8], out: &mut Vec<u8>) -> Handshake {
         let unable = |what: &str| Handshake::Unable(what.to_owned());
         let refused = |why: &str| Handshake::Refused(why.to_owned());
+        // The second byte is the return code. Codes from 0x80 up are the MQTT 5 equivalents.
         match &body[..2] {
             [_, 0] if !self.options.client_id.is_empty() => Handshake::Ready(Greeting::default()),
             [_, 0] => {
@@ -551,8 +554,9 @@ const HAS_USER: u8 = 0x80;
 /// The property that makes a session of version 5 persistent, and its value.
 const SESSION_EXPIRY: u8 = 0x11;
 const SESSION_EXPIRY_S: u32 = 3600;
-/// The maximum keep-alive. A server waits 1.5 times as long, 27 hours, and a run takes at most 25.
-/// Some servers reject 0 (no timeout).
+/// The largest possible keep-alive. A server times out after 1.5 times this value, which is 27
+/// hours, and a run takes at most 25 hours. The value 0 (no timeout) is not used, because some
+/// servers reject it.
 const KEEP_ALIVE_S: u16 = u16::MAX;
 /// The lowest reason code that indicates failure.
 const FAILED: u8 = 0x80;

@@ -308,8 +308,8 @@ impl Nats {
         let Some(fields) = fields else {
             return Parsed::Broken;
         };
-        // Cache only plain lines. Reply subjects are unique, so such a line would never match
-        // again.
+        // Cache only lines without a reply subject and headers. Reply subjects are unique, so a
+        // line with one would never match again.
         if fields.reply.is_none() && fields.header_length == 0 {
             self.last.text.clear();
             self.last.text.extend_from_slice(&received[..taken]);
@@ -331,6 +331,7 @@ fn write_subjects(out: &mut Vec<u8>, subject: &[u8], reply: Option<&[u8]>) {
     }
 }
 
+/// Builds the message whose control line has been parsed into `fields`, if its body has arrived.
 #[inline(always)]
 fn message<'a>(received: &'a [u8], taken: usize, fields: &Fields) -> Parsed<'a> {
     let end = taken + fields.length;
@@ -387,7 +388,7 @@ fn fields(line: &[u8], has_header: bool) -> Option<Fields> {
     })
 }
 
-/// Parses `LMSG subject length`, without the line's end.
+/// Parses `LMSG subject length`, given without its CRLF.
 fn leaf_fields(line: &[u8]) -> Option<Fields> {
     let mut spaces = memchr::memchr_iter(b' ', line);
     let subject = spaces.next()? + 1..spaces.next()?;
@@ -399,7 +400,7 @@ fn leaf_fields(line: &[u8]) -> Option<Fields> {
     })
 }
 
-/// The first line, without its end.
+/// The first line, without its CRLF.
 fn line_of(received: &[u8]) -> Option<&[u8]> {
     let end = memchr::memchr(b'\n', received)?;
     received[..end].strip_suffix(b"\r")
@@ -441,7 +442,8 @@ fn version(info: &Value) -> String {
 
 /// Maximum line length. A longer line is a protocol error.
 const LINE_LENGTH_MAX: usize = 1 << 20;
-/// More than any server accepts, and small enough that sums of lengths do not overflow.
+/// Maximum payload length. It is more than any server accepts, and small enough that sums of
+/// lengths do not overflow.
 const PAYLOAD_LENGTH_MAX: usize = 1 << 30;
 
 #[cfg(test)]

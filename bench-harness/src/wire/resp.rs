@@ -8,8 +8,8 @@
 //! - In Redis, a wildcard also matches dots: `a.*` and `a.>` both become `a.*`, which matches
 //!   `a.b.c`. This makes no difference here, because all subjects of a run have the same depth.
 //! - Deliveries have no subscription id.
-//! - `parse` compares the head of each delivery with the previous one. In a typical load they are
-//!   equal, and the head is not parsed again.
+//! - `parse` compares the head of each delivery (the part before the payload) with the previous
+//!   one. In a typical load they are equal, and the head is not parsed again.
 
 use super::{
     Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Stop, Wire, decimal,
@@ -178,6 +178,7 @@ impl Resp {
         match (kind, count) {
             (b"message", 3) => self.parse_delivery(reader),
             (b"pmessage", 4) => {
+                // Skip the pattern that matched.
                 reader.bulk(WORD_LENGTH_MAX)?;
                 self.parse_delivery(reader)
             }
@@ -247,7 +248,7 @@ impl<'a> Reader<'a> {
         Reader { received, place: 0 }
     }
 
-    /// The next line, without its end.
+    /// The next line, without its CRLF, and without consuming it.
     pub(super) fn peek(&self) -> Result<&'a [u8], Stop> {
         let rest = &self.received[self.place..];
         // The first byte of every line is its type. If it is wrong, there is no need to wait for
@@ -363,7 +364,7 @@ fn glob(pattern: &str) -> Vec<u8> {
 
 /// Maximum line length. A longer line is a protocol error.
 const LINE_LENGTH_MAX: usize = 64 << 10;
-/// Subjects and patterns are much shorter.
+/// Maximum length of a subject, pattern or keyword. Real ones are much shorter.
 pub(super) const WORD_LENGTH_MAX: usize = 64 << 10;
 const INFO_LENGTH_MAX: usize = 1 << 20;
 /// The default of `proto-max-bulk-len`.

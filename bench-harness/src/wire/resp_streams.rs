@@ -82,10 +82,11 @@ fn parse_string(received: &[u8]) -> Result<Parsed<'_>, Stop> {
     Ok(Parsed::Event(reader.place, message(b"", None, text)))
 }
 
-/// Parses an array. The header of a list of entries is its own frame, so that the list may have any
-/// length.
+/// Parses one stream entry, or only the header of any other array. A list of entries is thus
+/// consumed one entry at a time, and may have any length.
 fn parse_list(received: &[u8]) -> Result<Parsed<'_>, Stop> {
     let mut reader = Reader::new(received);
+    // An entry is a two-element array that starts with a string, its id.
     let is_entry = reader.line()? == b"*2" && reader.peek()?.starts_with(b"$");
     if !is_entry {
         return Ok(Parsed::Event(reader.place, Event::Other));

@@ -65,7 +65,8 @@ impl PartialEq for Signer {
 
 impl Eq for Signer {}
 
-/// Finds a JWT: three dot-separated parts, the first of which is base64-encoded JSON.
+/// Finds a JWT: three dot-separated parts, the first of which is base64-encoded JSON and therefore
+/// starts with `eyJ`.
 fn jwt_in(text: &str) -> Option<&str> {
     let mut lines = text.lines().map(str::trim);
     lines.find(|line| line.starts_with("eyJ") && line.split('.').count() == 3)

@@ -1,5 +1,5 @@
 //! The NATS Streaming messages that the generator needs. They are payloads of NATS messages, so
-//! they need no driver. An empty `error` means success.
+//! they need no protocol client of their own. An empty `error` means success.
 
 use prost::Message;
 
@@ -81,7 +81,7 @@ pub(crate) struct Subscribed {
     pub(crate) error: String,
 }
 
-/// Closes a subscription, and keeps its durable.
+/// Closes a subscription, but keeps its durable state on the server.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Close {
     #[prost(string, tag = "1")]

@@ -24,6 +24,7 @@ impl Answer {
             Some((sequence, rest)) if sequence > 0 && !payload.starts_with(b"{\"error\"") => {
                 Answer::Stored {
                     sequence,
+                    // Skip the search if only the closing brace follows the sequence.
                     is_duplicate: rest.len() > 1 && contains(rest, b"\"duplicate\":true"),
                 }
             }

@@ -30,8 +30,8 @@ impl Api {
         })
     }
 
-    /// Sets the request timeout. A short one suits retried requests, since a cluster drops some
-    /// during an election.
+    /// Sets the request timeout. Use a short one for requests that are retried, because a cluster
+    /// drops requests during an election.
     pub(crate) fn with_timeout(self, answer_within: Duration) -> Api {
         Api {
             answer_within,
@@ -92,7 +92,7 @@ impl Api {
         format!("{}{}", self.inbox, self.asked)
     }
 
-    /// Queues a publish for the next [`turn`](Self::turn).
+    /// Queues a publish, which the next `poll` sends.
     pub(crate) fn publish(&mut self, subject: &[u8], reply: &str, payload: &[u8]) {
         self.client.publish(subject, Some(reply), payload);
     }
@@ -126,7 +126,8 @@ impl Api {
         Nats::publish_with_id(out, subject, reply.as_bytes(), id, payload);
     }
 
-    /// Like [`turn`](Self::turn), for responses to numbered messages. Waits at most `wait`.
+    /// Like `poll`, but reports only responses to numbered messages, each with its number. Waits at
+    /// most `wait`.
     pub(crate) fn turn_numbered(
         &mut self,
         wait: Duration,

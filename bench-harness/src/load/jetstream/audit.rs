@@ -2,11 +2,11 @@
 //!
 //! - Each message must be stored once, in its publisher's order ([`Track`]), and with its id.
 //! - Each ack must name the sequence that its message really has. To check this without per-message
-//!   memory, both sides sum a hash of sequence and message ([`ack_hash`]), and the sums must be
-//!   equal.
+//!   memory, the publishers and this audit each sum a hash of sequence and message ([`ack_hash`]),
+//!   and the sums must be equal.
 //! - An unacknowledged message may be missing or stored at any position, but only once. A message
 //!   acknowledged after its timeout must be stored, at any position. Both kinds are excluded from
-//!   the tracks, which see the other messages renumbered without gaps.
+//!   the order check, which sees the other messages renumbered without gaps.
 
 use super::Findings;
 use super::reading::Stored;
@@ -31,13 +31,16 @@ pub(super) struct Audit<'a> {
     stored: record::Stored,
 }
 
-/// The messages of one publisher in one class.
+/// The messages of one publisher in one class (a group of subjects whose messages the publisher
+/// numbers consecutively).
 #[derive(Clone, Default)]
 struct Ledger {
     sent: u64,
     track: Track,
+    /// Messages that were rejected, or never got a response.
     unconfirmed: SequenceSet,
-    /// The unconfirmed and the overdue messages.
+    /// Messages that may be stored at any position: those in `unconfirmed`, and those acknowledged
+    /// after their timeout.
     unordered: SequenceSet,
     /// The subset of `unordered` that was found in the stream.
     found: SequenceSet,
@@ -100,6 +103,7 @@ impl Audit<'_> {
             return;
         };
         if !ledger.unordered.contains(sequence) {
+            // Renumber the message, leaving out the unordered messages before it.
             let skipped = u32::try_from(ledger.unordered.rank(sequence));
             let skipped = skipped.expect("fewer sequences precede a sequence than its value");
             ledger.track.note(sequence - skipped);
@@ -126,6 +130,7 @@ impl Audit<'_> {
     pub(super) fn finish(mut self) -> Findings {
         self.close_ledgers();
         let mut verdict = self.verdict;
+        // A damaged message was also counted as lost, because it never reached its track.
         verdict.lost = verdict.lost.saturating_sub(self.damaged);
         verdict.damaged += self.damaged;
         let acknowledged = self.sent.iter().map(|sent| sent.answered.bonds);

@@ -6,15 +6,17 @@ use crate::load::{LoadError, Target};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-/// How long the backlog may stay unchanged. A delivery lost with its connection is redelivered only
-/// after the consumer's `ack_wait`, which is 30 s by default.
+/// How long the backlog may stay unchanged before the wait is abandoned. A delivery lost with its
+/// connection is redelivered only after the consumer's `ack_wait`, which is 30 s by default.
 const PATIENCE: Duration = Duration::from_secs(40);
-/// Short, because a cluster drops requests during an election and they must be retried.
+/// The timeout of each request. It is short, because a cluster drops requests during an election
+/// and they must be retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::load) struct Backlog {
     pool: Vec<Target>,
-    /// The stream, the name and the class of subjects of each consumer.
+    /// For each consumer: its stream's name, its own name, and the index of the subject group that
+    /// it reads.
     consumers: Vec<(String, String, u32)>,
     /// Whether the streams are work queues, which must end up empty.
     is_queue: bool,
@@ -48,6 +50,7 @@ impl Backlog {
                 self.changed = Instant::now();
             }
             Ok(_) => {}
+            // Try the next server on the next call.
             Err(_) => self.pool.rotate_left(1),
         }
         self.changed.elapsed() < PATIENCE

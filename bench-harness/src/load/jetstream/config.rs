@@ -30,7 +30,8 @@ pub(super) fn create_stream(
     Ok(())
 }
 
-/// Whether the account has `max_bytes_required`.
+/// Whether `error` says that the account requires a `max_bytes` for each stream
+/// (`max_bytes_required`).
 pub(super) fn requires_max_bytes(error: &LoadError) -> bool {
     matches!(error, LoadError::JetStream { said, .. } if said.contains("max bytes set"))
 }

@@ -12,8 +12,9 @@ use crate::stamp::Stamp;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// Stores `count` messages, cycling through the subjects. Their stamps use the publisher id after
-/// the last real one. Returns the number of messages per subject class.
+/// Stores `count` messages, cycling through the subjects. The stamp in each payload has the
+/// publisher id `scenario.publishers`, which no real publisher uses. Returns the number of messages
+/// per class (a group of subjects whose messages are numbered consecutively).
 pub(super) fn fill(
     api: &mut Api,
     scenario: &Scenario,
@@ -81,6 +82,7 @@ pub(super) fn fill(
     Ok(of_class)
 }
 
+/// Maximum number of unacknowledged messages.
 const WINDOW: u64 = 8192;
 /// Maximum number of messages sent between two reads.
 const AT_A_TIME: u64 = 512;

@@ -3,13 +3,13 @@
 //! | module | contents |
 //! |---|---|
 //! | `api` | a blocking client for the JetStream API |
-//! | `answer` | parses publish acks |
+//! | `pub_ack` | parses publish acks |
 //! | `pending` | one connection's publishes that are waiting for a response |
 //! | `config` | the configurations of streams and consumers |
 //! | `backlog` | the messages that consumers have not finished |
 //! | `puller` | a pull consumer client |
-//! | `filling` | fills streams before they are read |
-//! | `reading` | reads a whole stream |
+//! | `prefill` | fills streams before they are read |
+//! | `reader` | reads a whole stream |
 //! | `replicas` | waits for the leaders and followers of replicated streams |
 //! | `redis` | reads and deletes the streams of a Redis server |
 //! | `audit` | compares the stored messages with the acks |
@@ -68,7 +68,8 @@ pub(super) struct Streams<'a> {
     stop: &'a AtomicBool,
     /// The number of streams that may exist on the server, counted from the first.
     created: usize,
-    /// Messages that were stored before the run, for each class of subjects.
+    /// Messages that were stored before the run, for each class (a group of subjects whose messages
+    /// are numbered consecutively).
     filled: Vec<u64>,
     /// Whether filling completed without being interrupted.
     is_prepared: bool,
@@ -110,8 +111,9 @@ impl<'a> Streams<'a> {
         }
     }
 
-    /// Creates the streams and consumers, and fills the streams if the scenario reads them. Both
-    /// processes of a split run do this, because equal creations are idempotent.
+    /// Creates the streams and consumers, and fills the streams if the scenario reads them. In a
+    /// split run (publishers and subscribers in separate processes), both processes do this. That
+    /// is safe, because creation with the same configuration is idempotent.
     pub(super) fn create(mut self, target: &Target) -> Result<Streams<'a>, LoadError> {
         let Streams {
             scenario,
@@ -131,7 +133,7 @@ impl<'a> Streams<'a> {
         let mut api = Api::open(target)?;
         self.create_streams(&mut api, target)?;
         let names = &self.names;
-        // The first server must know the subjects of streams on the others.
+        // Wait until the first server has learned the subjects of the streams on the other servers.
         let marker = names.silent(&format!("streams-{}", tag()), 0);
         propagation::wait(target, &marker, propagation::WITHIN, self.stop)?;
         if jetstream.work.has_buckets() {
@@ -165,7 +167,7 @@ impl<'a> Streams<'a> {
                     return Err(LoadError::Settings(format!("{error}. Set --max-bytes")));
                 }
                 Err(error) if config::requires_max_bytes(&error) && max_bytes == 0 => {
-                    // A restricted user may not be allowed to ask.
+                    // A restricted user may not be allowed to request the account info.
                     let account = Api::open(target)?.request("INFO", &json!({}));
                     let account = account.unwrap_or_default();
                     max_bytes = config::choose_max_bytes(&account, self.jetstream);
@@ -183,8 +185,8 @@ impl<'a> Streams<'a> {
     }
 
     /// Waits for all replicas, and moves the first stream's leader to the front of the servers,
-    /// where the publishers connect. Otherwise it would vary from run to run whether their messages
-    /// cross a route.
+    /// where the publishers connect. Otherwise their messages would cross a route in some runs and
+    /// not in others.
     pub(super) fn leader_first(&self, target: &Target) -> Result<Target, LoadError> {
         let count = self.scenario.replicas();
         if count == 1 && target.others.is_empty() {
@@ -264,7 +266,8 @@ impl<'a> Streams<'a> {
             Work::Publish => self.with_retries(|server| self.audit_messages(server, sent)),
             Work::Put => self.with_retries(|server| self.audit_values(server, sent)),
             Work::Get => Ok(Findings::default()),
-            // In a split run, the subscribers may delete the streams while they are being read.
+            // In a split run, only the consumers are audited: the subscribers' process may delete
+            // the streams while this one reads them.
             Work::Live if self.role.is_none() => {
                 let of_acks = self.audit_consumers(evidence)?;
                 let mut findings = self.with_retries(|server| self.audit_messages(server, sent))?;
@@ -387,7 +390,7 @@ fn audit_acks(server: &Target, backlog: &Backlog) -> Result<Findings, LoadError>
     Ok(findings)
 }
 
-/// Streams remain at this point only if the run failed. That error matters more, so a deletion
+/// Streams remain at this point only if the run failed. The run's error matters more, so a deletion
 /// error is ignored.
 impl Drop for Streams<'_> {
     fn drop(&mut self) {

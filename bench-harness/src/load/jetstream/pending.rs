@@ -47,7 +47,8 @@ pub(in crate::load) struct PendingPublishes {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::load) struct InFlightPublish {
     pub(in crate::load) subject: u32,
-    /// The position among this publisher's messages to this subject class.
+    /// The position among this publisher's messages to this subject's class (a group of subjects
+    /// whose messages are numbered consecutively).
     pub(in crate::load) sequence: u32,
     pub(in crate::load) payload_bytes: u32,
     pub(in crate::load) intended_ns: u64,
@@ -58,7 +59,8 @@ pub(in crate::load) struct InFlightPublish {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::load) struct AckSummary {
     pub(in crate::load) verdict: Verdict,
-    /// The sum of the [`ack_hash`]s of all acknowledged messages.
+    /// A checksum for the audit: the wrapping sum of the [`ack_hash`]s of all acknowledged
+    /// messages.
     pub(in crate::load) bonds: u64,
     /// The last acknowledged put of each key of this publisher.
     pub(in crate::load) last: Vec<Option<Put>>,
@@ -169,7 +171,7 @@ impl PendingPublishes {
         }
     }
 
-    /// Times out the messages that were written before the given time. Returns their number.
+    /// Times out the messages that were written before the given time. Returns how many timed out.
     pub(in crate::load) fn expire(&mut self, written_before_ns: u64) -> u64 {
         let in_flight = self.in_flight;
         while let Some(oldest) = self.open.front()
@@ -210,6 +212,8 @@ impl PendingPublishes {
             Err(_) => verdict.damaged += 1,
             Ok(stamp) => {
                 let found = (u32::from(stamp.publisher), stamp.sequence);
+                // Prefilled values carry the publisher id after the last real one, and the key's
+                // index within its bucket.
                 let is_right = found == (self.publishers, key / self.streams);
                 verdict.unexpected += u64::from(!is_right);
             }
@@ -229,7 +233,7 @@ impl PendingPublishes {
                 sequence,
                 is_duplicate,
             } => {
-                // No two of our messages have the same id, so none can be a duplicate.
+                // No two of our messages have the same id, so a duplicate flag is an error.
                 self.answered.verdict.unexpected += u64::from(is_duplicate);
                 sequence
             }

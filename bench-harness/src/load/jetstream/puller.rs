@@ -1,9 +1,9 @@
 //! A pull consumer client. It requests messages, verifies them, and acknowledges them if the
 //! scenario says so. *Hot path.*
 //!
-//! - `fetch` requests the next batch when the previous one is complete.
-//! - Other loads request more when half of the batch has arrived, like the client libraries, so the
-//!   server always has a pending request.
+//! - In a fetch scenario, the client requests the next batch when the previous one is complete.
+//! - In other scenarios, it requests more when half of the batch has arrived, like the client
+//!   libraries, so the server always has a pending request.
 //! - If a batch could make the connection a slow consumer, each request sets `max_bytes`, and only
 //!   one is outstanding at a time.
 //! - A consumer that fails over may silently drop its requests. So each request asks for idle
@@ -85,13 +85,15 @@ impl Puller {
         self.missing = 0;
     }
 
-    /// Returns `true` if a request has failed or missed its heartbeats, and must be retried.
+    /// Abandons a request that has missed its heartbeats, and ends a pause. Returns `true` if the
+    /// load has started and no request is outstanding, so that a new one must be sent.
     pub(in crate::load) fn tick(&mut self, now_ns: u64, counters: &mut Counters) -> bool {
         let silent_ns = now_ns.saturating_sub(self.received_ns.max(self.asked_ns));
         if self.missing > 0 && silent_ns > SILENCE_NS {
             counters.counts.pull_retries += 1;
             self.missing = 0;
         }
+        // Once the load has started, a pause lasts only until the next tick.
         self.is_paused &= !self.has_begun;
         self.has_begun && self.missing == 0
     }
@@ -131,7 +133,8 @@ impl Puller {
             self.received_ns = now_ns;
             return;
         }
-        // The last message already completed that request, and the next one is outstanding.
+        // This status is for a request that was already completed by its last message. A newer
+        // request is now outstanding.
         if status.header.starts_with(BATCH_COMPLETED) {
             return;
         }
@@ -149,6 +152,7 @@ impl Puller {
         self.missing = 0;
         if self.is_fetching {
             let took_ns = now_ns.saturating_sub(self.asked_ns);
+            // A fetch has no schedule, so its corrected latency equals its service latency.
             counters.record(took_ns, took_ns);
         }
     }
@@ -178,7 +182,8 @@ impl<W: Wire> Listener<W> for Puller {
         self.missing = self.missing.saturating_sub(1);
         let envelope_bytes = message.subject.len() + reply.len() + message.header.len();
         self.received_bytes += (envelope_bytes + message.payload.len()) as u64;
-        // A request whose bytes are used up exactly ends without a status.
+        // If a message brings the total to exactly `max_bytes`, the server ends the request without
+        // a status.
         if self.missing == 0 || self.max_bytes == Some(self.received_bytes) {
             self.complete_batch(now_ns, counters);
         }

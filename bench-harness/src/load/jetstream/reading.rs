@@ -27,7 +27,7 @@ pub(crate) fn read(
     let mean_bytes = info["state"]["bytes"].as_u64().unwrap_or(0) / count.max(1);
     // Two requests can be outstanding at once.
     let batch_max = (IN_FLIGHT_BYTES_MAX / 2 / mean_bytes.max(1)).clamp(1, BATCH);
-    // An earlier attempt may have left its consumer behind.
+    // Use a new name, because an earlier attempt may have left its consumer behind.
     let name = format!("audit-{}", tag());
     let consumer = json!({
         "stream_name": stream,
@@ -95,6 +95,7 @@ pub(crate) fn read(
 /// before the stream, and at least eleven tokens in all.
 fn sequence(reply: &[u8]) -> Option<u64> {
     let rest = reply.strip_prefix(b"$JS.ACK.")?;
+    // `rest` has one more token than dots, and the stripped prefix has two.
     let count = memchr::memchr_iter(b'.', rest).count() + 3;
     let place = if count >= 11 { 5 } else { 3 };
     let word = rest.split(|letter| *letter == b'.').nth(place)?;

@@ -22,7 +22,7 @@ pub(crate) fn config(name: &str, replicas: u16) -> Value {
     })
 }
 
-/// Returns once the cluster has created and deleted a stream on as many servers as possible.
+/// Returns once the cluster has created and deleted a stream with as many replicas as possible.
 pub(crate) fn wait_for_placement(
     target: &Target,
     within: Duration,
@@ -43,7 +43,7 @@ pub(crate) fn wait_for_placement(
     })
 }
 
-/// Waits until the stream has a leader, and returns its name.
+/// Waits until the stream has a leader, and returns the leader's name.
 pub(crate) fn wait_for_leader(
     target: &Target,
     stream: &str,
@@ -56,8 +56,8 @@ pub(crate) fn wait_for_leader(
     })
 }
 
-/// Waits until the leader reports `replicas` current replicas, including itself, and returns its
-/// name.
+/// Waits until the leader reports `replicas` current replicas, including itself, and returns the
+/// leader's name.
 pub(crate) fn wait_until_current(
     target: &Target,
     stream: &str,
@@ -113,6 +113,7 @@ fn current_followers(info: &Value) -> usize {
     followers.map_or(0, |all| all.iter().filter(is_current).count())
 }
 
+/// Repeats `attempt` on a new connection until it succeeds, `max_wait` elapses, or `stop` is set.
 fn retry<T>(
     target: &Target,
     within: Duration,

@@ -17,7 +17,7 @@ pub(super) struct Values<'a> {
     /// The bucket that is being read, and the length of its subjects without the key.
     stream: u32,
     fixed_length: usize,
-    /// By the publisher's id.
+    /// The acks that each publisher received, indexed by publisher id.
     answered: Vec<Option<&'a AckSummary>>,
     is_found: Vec<bool>,
     verdict: Verdict,
@@ -65,7 +65,8 @@ impl<'a> Values<'a> {
         let last = answered.and_then(|answered| *answered.last.get(index)?);
         let found = (u32::from(stamp.publisher), stamp.sequence);
         let is_last = match last {
-            // The value from before the run.
+            // No put was acknowledged, so expect the prefilled value. It has the publisher id after
+            // the last real one.
             None => found == (self.publishers, key / self.streams),
             Some(last) => found == (publisher, last.sequence),
         };

@@ -14,7 +14,7 @@ pub(super) fn sum<'a>(
         match &mut sum {
             Some(sum) => sum.add(&one).map_err(|error| error.to_string())?,
             None => {
-                // The ranges of the runs may differ.
+                // Enable auto-resizing, because the runs' histograms may have different ranges.
                 let mut first = one;
                 first.auto(true);
                 sum = Some(first);

@@ -5,7 +5,8 @@ use crate::report::quantity::{bytes, count, counted, rate, seconds};
 use crate::scenario::{Exchange, JetStream, Length, Pick, Rate, Scenario, Sharing, Size};
 
 impl Case<'_> {
-    /// `fan-out-8 at 200 k/s`: a comparison may have the same scenario at several rates.
+    /// Returns a title such as `fan-out-8 at 200 k/s`. It includes the rate, because a comparison
+    /// may run one scenario at several rates.
     pub(in crate::report) fn title(&self) -> String {
         format!("{} at {}", self.scenario.name, self.rate())
     }
@@ -18,7 +19,7 @@ impl Case<'_> {
         }
     }
 
-    /// `1 → 8, 128 B`.
+    /// Returns the publishers, subscribers and payload size in short form, such as `1 → 8, 128 B`.
     pub(in crate::report) fn shape(&self) -> String {
         let scenario = self.scenario;
         let mut text = format!(

@@ -1,8 +1,9 @@
 //! Arranges the input files for the report pages.
 //!
-//! A part is one comparison, all single runs, or the sweeps of one kind and scenario. The first two
-//! have cases, and a case has a series of runs for each server. A series' metrics are the medians
-//! of its runs, and its histograms are their sum. Ratios are taken from the file.
+//! A part is one comparison, all single runs, or the sweeps of one kind and scenario. A part that
+//! is not made of sweeps has cases (a scenario at one rate), and a case has a series of runs for
+//! each server. A series' metrics are the medians over its runs, and its histograms are the sums
+//! over its runs. Ratios are read from the input file, not recomputed.
 
 mod histogram;
 mod load;
@@ -284,7 +285,7 @@ impl<'a> Part<'a> {
         self.cases.iter().flat_map(|case| &case.series)
     }
 
-    /// The servers that the first one has ratios to.
+    /// The servers against which the first server has ratios.
     pub(super) fn others(&self) -> Vec<&str> {
         let mut names = Vec::new();
         for series in self.series().filter(|series| series.ratios.is_some()) {
@@ -293,7 +294,8 @@ impl<'a> Part<'a> {
         names
     }
 
-    /// The only server that the first one has ratios to. `None` if there are several, or none.
+    /// The only server against which the first server has ratios. `None` if there are several, or
+    /// none.
     pub(super) fn only_other(&self) -> Option<&str> {
         match self.others()[..] {
             [only] => Some(only),
@@ -484,7 +486,8 @@ fn is_same_ignoring_ports(one: &ServerIdentity, other: &ServerIdentity) -> bool 
         let is_ours = |part: &str| part.starts_with(DIRECTORY_PREFIX);
         let plain = |part: &str| if is_ours(part) { "DIRECTORY" } else { part }.to_owned();
         let words = server.command.iter().map(|word| {
-            // The ports for routes are not in the record.
+            // Drop the port of a route URL. The record does not list route ports, so they cannot be
+            // replaced like the client port.
             let word = match word.rsplit_once(':') {
                 Some((host, _)) if host.starts_with("nats://") => host,
                 _ => word,

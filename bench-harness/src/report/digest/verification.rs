@@ -1,4 +1,4 @@
-//! The outcome of verification over the runs of a series, in a few words for a table.
+//! The outcome of verification over the runs of one server in one case, in a few words for a table.
 
 use crate::record::{Record, Verdict};
 use crate::report::quantity::{ABSENT, count};
@@ -12,10 +12,10 @@ pub(in crate::report) struct Verification {
     interrupted: usize,
     aborted: usize,
     missed_rate: usize,
-    /// Halves of split runs, whose deliveries only `merge` can verify.
+    /// Runs with only publishers or only subscribers, whose deliveries only `merge` can verify.
     unmerged: usize,
     generator_limited: usize,
-    /// Deliveries were counted, but their order and checksums were not verified.
+    /// Runs whose deliveries were counted, but not checked for order and checksums.
     unverified: usize,
 }
 
@@ -47,7 +47,7 @@ impl Verification {
         !self.failed() && (self.runs == 0 || doubts > 0)
     }
 
-    /// `interrupted in 2 of 5`; with one run, only the words.
+    /// Returns a text such as `interrupted in 2 of 5`, or only `label` if there is a single run.
     fn share(&self, words: &str, runs: usize) -> String {
         match self.runs {
             1 => words.to_owned(),

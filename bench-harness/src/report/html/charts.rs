@@ -11,11 +11,13 @@ use crate::scenario::Rate;
 use crate::timeline::{Counts, Interval};
 use std::fmt::Write as _;
 
-/// Rates, problems and latencies for each second. Empty for a run of less than two intervals.
+/// Draws the rates, problems and latencies of each second. Empty for a run of less than two
+/// intervals.
 pub(super) fn timeline(id: &str, label: &str, run: &Record) -> String {
     if run.timeline.len() < 2 {
         return String::new();
     }
+    // `slot` selects the line's colour and mark. Reference lines use slot 7.
     let line = |label: &str, slot, value: &dyn Fn(&Interval) -> Option<f64>| {
         let point = |it: &Interval| (it.start_s + it.duration_s / 2.0, value(it));
         Line {
@@ -88,6 +90,7 @@ pub(super) fn timeline(id: &str, label: &str, run: &Record) -> String {
     text + &format!("<details>\n<summary>Results per second</summary>\n{table}</details>\n")
 }
 
+/// Blanks the zero values, which a logarithmic axis cannot show.
 fn without_zeros(mut lines: Vec<Line>) -> Vec<Line> {
     for point in lines.iter_mut().flat_map(|line| &mut line.points) {
         point.1 = point.1.filter(|count| *count > 0.0);

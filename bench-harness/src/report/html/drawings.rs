@@ -1,4 +1,5 @@
-//! The page's charts, with captions and legends. A chart without data is omitted.
+//! The page's bar charts and latency percentile curves, with captions and legends. A chart without
+//! data is omitted.
 
 use super::Text;
 use crate::record::Spread;

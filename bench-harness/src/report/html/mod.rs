@@ -44,7 +44,8 @@ struct Section {
     text: String,
 }
 
-/// The sections of one part. `number` makes their identifiers unique.
+/// Returns the sections of one part of the report (a comparison, the single runs, or a group of
+/// sweeps). `number` makes their identifiers unique.
 fn sections(number: usize, part: &Part<'_>) -> Vec<Section> {
     let mut sections = Vec::new();
     let mut add = |id: &str, heading: String, text: String| {

@@ -1,4 +1,5 @@
-//! The tables of the page. A wide table scrolls in its own frame, so the page never does.
+//! The tables of the page. A wide table scrolls in its own frame, so the page never scrolls
+//! horizontally.
 
 use super::Text;
 use crate::columns::Row;
@@ -115,7 +116,7 @@ const PERCENTILES: [Percentile; 8] = [
     ("max", |latency| latency.max_ns as f64),
 ];
 
-/// Both latencies of every server in a case.
+/// The corrected and the service latency of every server in a case.
 pub(super) fn latency(case: &Case<'_>) -> String {
     type Kind = (&'static str, fn(&Latency) -> &Distribution);
     const KINDS: [Kind; 2] = [
@@ -308,6 +309,7 @@ impl Table {
         let _ = write!(self.text, "<th scope=\"row\">{}</th>", Text(text));
     }
 
+    /// Adds a numeric cell. `text` is HTML, so the caller must escape it.
     fn number(&mut self, text: &str) {
         let _ = write!(self.text, "<td class=\"number\">{text}</td>");
     }
@@ -362,7 +364,7 @@ impl Table {
         );
     }
 
-    /// Empty if there are no rows.
+    /// Returns the table's HTML, or an empty string if there are no rows.
     fn finish(mut self) -> String {
         if self.groups == 0 {
             return String::new();

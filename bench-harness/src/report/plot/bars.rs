@@ -1,5 +1,5 @@
-//! A horizontal bar chart of one metric in one case, with a bar per server. The bar shows the
-//! median, and a thin line over it shows the range of the rounds.
+//! A horizontal bar chart of one metric in one case (a scenario at one rate), with a bar per
+//! server. The bar shows the median, and a thin line over it shows the range of the rounds.
 
 use super::{Picture, Text, colour, percent};
 use crate::record::Spread;
@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 #[derive(Debug)]
 pub(in crate::report) struct Bars<'a> {
     pub id: &'a str,
-    /// The case.
+    /// The title of the case.
     pub heading: &'a str,
     /// What the bars show, such as `delivered messages per second`.
     pub figure: &'a str,
@@ -20,6 +20,7 @@ pub(in crate::report) struct Bars<'a> {
 #[derive(Debug)]
 pub(in crate::report) struct Bar<'a> {
     pub label: &'a str,
+    /// The index of the server's colour.
     pub slot: usize,
     pub value: Option<Spread>,
 }

@@ -1,8 +1,8 @@
 //! Latency by percentile: for each server a solid curve (corrected) and a dashed one (service
 //! time).
 //!
-//! Each further nine of the percentile is as wide as the one before, as in HdrHistogram's own
-//! plots. The latency axis is logarithmic.
+//! The percentiles 90 %, 99 %, 99.9 % and so on are evenly spaced on the x axis, as in
+//! HdrHistogram's own plots. The latency axis is logarithmic.
 
 use super::{Picture, UNITS, colour, decade_ticks, mark, percent};
 use crate::report::quantity::time;
@@ -14,8 +14,9 @@ type Point = (f64, f64);
 #[derive(Debug)]
 pub(in crate::report) struct Curve<'a> {
     pub label: &'a str,
+    /// The index of the server's colour and marker.
     pub slot: usize,
-    /// Ascending.
+    /// The points, in ascending order of percentile.
     pub corrected: Vec<Point>,
     pub service: Vec<Point>,
 }
@@ -39,7 +40,7 @@ pub(in crate::report) fn curves(id: &str, heading: &str, curves: &[Curve<'_>]) -
         content,
         "<svg width=\"100%\" height=\"100%\" viewBox=\"0 0 {UNITS} {UNITS}\" preserveAspectRatio=\"none\">"
     );
-    // Where both curves of a server are equal, the solid one is on top.
+    // Draw the dashed curves first, so that the solid one is on top where they coincide.
     for curve in curves {
         let class = format!("{} dashed", colour(curve.slot));
         content.push_str(&axes.line(&curve.service, &class));
@@ -186,7 +187,7 @@ impl Axes {
     }
 }
 
-/// A latency of 0 is drawn as one nanosecond.
+/// Returns the decimal logarithm. A latency of 0 is treated as one nanosecond.
 fn logarithm(ns: f64) -> f64 {
     ns.max(1.0).log10()
 }

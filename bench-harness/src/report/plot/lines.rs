@@ -4,8 +4,8 @@ use super::{Picture, UNITS, colour, decade_ticks, mark, percent};
 use std::fmt::Write as _;
 
 const HEIGHT: usize = 240;
-/// Maximum number of points for which all get markers. A longer line marks only isolated points,
-/// which would otherwise be invisible.
+/// A line with at most this many points gets a marker on every point. A longer line marks only
+/// isolated points, which would otherwise be invisible.
 const MARKED_POINTS_MAX: usize = 40;
 /// About the number of x axis labels that fit on a phone.
 const TICKS_MAX: f64 = 5.0;
@@ -15,6 +15,7 @@ type Unit = fn(f64) -> String;
 #[derive(Debug)]
 pub(in crate::report) struct Line {
     pub label: String,
+    /// The index of the line's colour and marker.
     pub slot: usize,
     pub is_dashed: bool,
     /// Pairs of x and y. An unknown y leaves a gap.
@@ -82,7 +83,7 @@ impl Axis {
 }
 
 impl Chart<'_> {
-    /// Empty if there is no point to draw.
+    /// Renders the chart. Returns an empty string if there is no point to draw.
     pub(in crate::report) fn svg(&self) -> String {
         let points = || self.lines.iter().flat_map(|line| &line.points);
         let known = || {

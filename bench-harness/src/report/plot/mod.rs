@@ -16,9 +16,10 @@ use super::html::Text;
 
 /// Number of distinct series colours. Further series reuse them with a different marker.
 const COLOURS: usize = 8;
-/// Size of the lines' own coordinate system, which stretches with the page.
+/// Size of the SVG `viewBox` in which lines are drawn. It stretches with the page.
 const UNITS: f64 = 1000.0;
-/// An axis with more decades has grid lines at the powers of ten only.
+/// A logarithmic axis that spans at least this many decades has grid lines only at the powers of
+/// ten.
 const DECADES_WITH_STEPS: f64 = 3.0;
 
 /// A drawing with its texts for screen readers.
@@ -45,7 +46,7 @@ impl Picture<'_> {
     }
 }
 
-/// The class with the colour of a series.
+/// Returns the CSS class with the colour of the series whose index is `slot`.
 fn colour(slot: usize) -> String {
     format!("s{}", slot % COLOURS)
 }
@@ -71,6 +72,7 @@ fn decade_ticks(lowest: f64, highest: f64) -> Vec<f64> {
 
 /// Returns a series' marker. Its shape distinguishes series for readers who cannot see the colours.
 fn mark(slot: usize) -> String {
+    // A circle, a square, a triangle, a diamond and an inverted triangle.
     let shape = match slot % 5 {
         0 => "M-4 0a4 4 0 1 0 8 0a4 4 0 1 0-8 0z",
         1 => "M-4-4h8v8h-8z",

@@ -1,8 +1,8 @@
 //! Tracks the messages of a run and their processing, shared by all workers.
 //!
-//! A worker *begins* a message when it arrives, and *finishes* it before sending the ack. So on a
-//! server that preserves order, a message begins only after the previous one with its key has
-//! finished.
+//! A worker *starts* a message when it arrives, and *finishes* it before sending the ack. So on a
+//! server that preserves order, a message starts only after the previous message with the same key
+//! has finished.
 
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -121,7 +121,8 @@ impl Ledger {
         self.handled.load(Relaxed)
     }
 
-    /// The [age](Self::age) at which a message was finished.
+    /// When a message was finished, measured from the ledger's creation. `None` if it is not
+    /// finished.
     pub(super) fn handled_at(&self, index: usize) -> Option<Duration> {
         let ns = self.messages[index].finished_ns.load(Relaxed);
         (ns > 0).then(|| Duration::from_nanos(ns))

@@ -34,7 +34,7 @@ const HOT_RATE: Metric = Metric::new("hot_per_s", "the hot key's rate");
 const STREAM: &str = "ORDERS";
 /// Subjects are `orders.<partition>.<key>.placed`.
 const PATTERN: &str = "orders.*.*.>";
-/// The server's default.
+/// The `max_ack_pending` of the shared consumer, equal to the server's default.
 const MAX_ACK_PENDING: u32 = 1_000;
 /// Maximum number of unacknowledged publishes while filling the stream.
 const WINDOW: usize = 1_000;
@@ -91,7 +91,8 @@ impl Trial for KeyOrder {
         let has_rollup_or_schedule =
             info["config"]["metadata"]["_nats.trunkline.order_by"].is_string();
         delete(&mut api, &format!("CONSUMER.DELETE.{STREAM}.shared"))?;
-        // Run this first, because deleting many messages would disturb it.
+        // Run the hot key test first, because deleting the CPU test's many messages would disturb
+        // it.
         let mut values = self.beside_a_hot_key(stage, &mut api, has_rollup_or_schedule)?;
         if has_rollup_or_schedule {
             delete(&mut api, &format!("STREAM.DELETE.{STREAM}"))?;
@@ -110,6 +111,7 @@ impl KeyOrder {
         let keys: Vec<u32> = (0..self.count).map(|_| rng.below(self.keys)).collect();
         let ledger = Ledger::new(&keys, self.workers, true);
         publish(stage, api, &ledger, |acknowledged| acknowledged + WINDOW)?;
+        // The total CPU time without ordering (index 0) and with it (index 1).
         let mut sums_ns = [0.0; 2];
         for (run, is_ordered) in [false, true, true, false].into_iter().enumerate() {
             let name = format!("run-{run}");
@@ -132,8 +134,8 @@ impl KeyOrder {
         Ok(values)
     }
 
-    /// Measures the hot key run. Every second message has the hot key, a rate that no server can
-    /// keep up with.
+    /// Measures the hot key run. Every second message has the hot key. Its messages must be handled
+    /// one at a time, so they fall behind on any server.
     fn beside_a_hot_key(
         &self,
         stage: &Stage<'_>,
@@ -227,8 +229,8 @@ fn delete(api: &mut Api, request: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// Publishes all messages, and waits until they are stored. `due` maps the number of acks received
-/// to the number of messages that may have been sent.
+/// Publishes all messages, and waits until they are stored. Given the number of acks received,
+/// `due` returns how many messages may be sent in total so far.
 fn publish(
     stage: &Stage<'_>,
     api: &mut Api,

@@ -1,5 +1,5 @@
-//! Workers, each with its own thread and connection. Like the client libraries, a worker pulls
-//! again when half of its batch has arrived.
+//! The workers of the per-key ordering trial, each with its own thread and connection. Like the
+//! client libraries, a worker pulls again when half of its batch has arrived.
 
 use super::ledger::Ledger;
 use super::{Outcome, STREAM};
@@ -91,7 +91,7 @@ impl Worker {
                 None if message.is_no_responders => {
                     arrived.push(Err("the consumer is gone".to_owned()));
                 }
-                // The request has expired.
+                // A status message: the pull request has expired.
                 None => missing = 0,
             })?;
             for message in arrived.drain(..) {
