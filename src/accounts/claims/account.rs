@@ -19,8 +19,8 @@ pub struct Account {
     pub imports: Vec<Import>,
     pub exports: Vec<Export>,
     pub limits: Limits,
-    /// Keyed by public nkey. A key with a [`Scope`] determines the permissions of the users it
-    /// signs.
+    /// The account's signing keys, by public nkey. A key with a [`Scope`] determines the
+    /// permissions of the users it signs.
     #[serde(deserialize_with = "signing_keys")]
     pub signing_keys: BTreeMap<String, Option<Scope>>,
     /// Revocation times by user key. A user JWT issued at or before that time is rejected. `*`
@@ -215,6 +215,7 @@ impl Signed<Account> {
         check_exports(&claims.exports, &mut issues);
         claims.limits.check(&mut issues);
         let defaults = &claims.default_permissions;
+        // The boolean says whether a rule may name a queue group.
         defaults.subscribe.check(true, &mut issues);
         defaults.publish.check(false, &mut issues);
         claims.check_mappings(&mut issues);

@@ -18,7 +18,8 @@ pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
 pub const XKEY_HEADER: &str = "Nats-Server-Xkey";
 /// Prefix of the error for a valid response that denies the client.
 pub const DENIED: &str = "Auth callout service returned an error";
-/// Maximum response size. It is bounded because a shard compiles the permissions within one turn.
+/// Maximum response size. It is bounded because a shard compiles the response's permissions without
+/// yielding to other work.
 pub const RESPONSE_BYTES_MAX: usize = 128 * 1024;
 
 /// The JWT header. Services treat a request as encrypted unless its header starts with `typ`.
@@ -42,8 +43,8 @@ pub struct Exchange<'a> {
     pub user: String,
 }
 
-/// A response that authorizes a client. Its signatures are verified, but `auth` decides whether the
-/// signers are trusted.
+/// A response that authorizes a client. Its signatures are verified, but the `auth` module decides
+/// whether the signers are trusted.
 #[derive(Clone, Debug)]
 pub struct Grant {
     pub user: Signed<User>,

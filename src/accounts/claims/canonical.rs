@@ -86,6 +86,8 @@ fn add_fields(
         let shape = shape_of(&name);
         let earlier = object.remove(&name);
         let value = match written {
+            // `null` clears a list, a map or an optional object, and keeps any other previous
+            // value.
             Written::Scalar(Value::Null) => earlier.filter(|earlier| {
                 !earlier.is_array() && matches!(shape, Shape::Object | Shape::Limits | Shape::Other)
             }),
@@ -101,7 +103,8 @@ fn read(written: Written, shape: Shape, earlier: Option<Value>) -> Result<Value,
     let kind_before = earlier.as_ref().map(discriminant);
     let mut object = match earlier {
         Some(Value::Object(object)) => object,
-        // Go would mix the fields of the old and the new elements.
+        // For a repeated list of objects, Go would merge the fields of the old and the new
+        // elements.
         Some(Value::Array(list)) if shape != Shape::Other || list.iter().any(Value::is_object) => {
             return Err("a list of objects is repeated");
         }

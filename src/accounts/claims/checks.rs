@@ -1,7 +1,7 @@
 //! Validation shared by several types of claims.
 //!
-//! The checks match those of nats-server's JWT library, which are weaker than the server's own: a
-//! subject that passes here may still be an invalid pattern.
+//! The checks match those of nats-server's JWT library. They are weaker than the server's own
+//! checks, so a subject that passes here may still be an invalid pattern.
 
 use super::issues::Issues;
 use trunkline_base::go_text::go_quote;
@@ -47,7 +47,7 @@ pub(super) fn is_contained(inner: &str, outer: &str) -> bool {
     }
 }
 
-/// Checks the description of an account or export.
+/// Checks the description and the info URL of an account or export.
 pub(super) fn check_info(description: &str, url: &str, issues: &mut Issues) {
     if description.len() > INFO_BYTES_MAX {
         issues.error("Description is too long");

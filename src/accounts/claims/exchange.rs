@@ -237,7 +237,8 @@ impl Import {
             (Some(Kind::Service), to) => unnumbered(to),
             _ => self.subject.clone(),
         };
-        // Stricter than nats-server's library, for which a token for `a.*` allows `a.>`.
+        // This is stricter than nats-server's library, which lets a token for `a.*` allow an import
+        // of `a.>`.
         if !covers(token.claims.subject.as_bytes(), wanted.as_bytes()) {
             issues.error(format!(
                 "activation token import subject {} doesn't match import {subject}",
@@ -359,7 +360,7 @@ fn overlap<'a>(subjects: impl Iterator<Item = &'a str>) -> Option<(&'a str, &'a 
 }
 
 /// Maximum number of wildcard subjects that are compared with all other subjects. A 1 MiB JWT can
-/// hold about 20,000.
+/// hold about 20,000 subjects.
 const WILDCARD_SUBJECTS_MAX: usize = 1000;
 
 fn shown(kind: Option<Kind>) -> &'static str {

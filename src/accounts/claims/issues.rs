@@ -71,4 +71,5 @@ impl fmt::Display for Issues {
     }
 }
 
+/// Maximum number of issues kept for each severity.
 const ISSUES_MAX: usize = 50;

@@ -21,7 +21,8 @@ pub struct Operator {
     /// The minimum server version, such as `2.10.0`.
     pub assert_server_version: String,
     /// If set, the operator's identity key may sign only the operator JWT, so accounts must be
-    /// signed by a signing key. The same applies to accounts and their users.
+    /// signed by a signing key. Likewise, users must be signed by one of their account's signing
+    /// keys.
     pub strict_signing_key_usage: bool,
     pub tags: Vec<String>,
 }

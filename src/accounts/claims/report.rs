@@ -54,6 +54,8 @@ impl Entry<'_> {
     /// Appends the report for this JWT to `text`. Returns whether the JWT is valid.
     fn write(&self, claims: Option<String>, text: &mut String) -> bool {
         let Token { base, body } = self.token;
+        // `issues` are found in the JWT itself, and `problems` by cross-checking it with the other
+        // JWTs.
         let (kind, issues, problems) = match body {
             Body::Operator(claims) => {
                 let operator = signed(base, &**claims);
@@ -170,6 +172,7 @@ impl Entry<'_> {
             None => {
                 problems.push("it is signed by a key that its account does not list".to_owned())
             }
+            // A signing key without a scope.
             Some(None) => {}
             Some(Some(scope)) => problems.extend(problem_with_scope(scope, user, &account)),
         }

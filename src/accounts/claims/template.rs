@@ -11,8 +11,9 @@
 //!   rejected.
 //! - If every subject of an allow list is dropped, everything is denied.
 //! - As in nats-server, a list that contains a template loses its entries with queue groups.
-//! - Expansion runs on a shard within one turn, and accounts control their own templates. All work
-//!   for a user, including work on dropped results, therefore counts against a single budget.
+//! - Expansion runs on a shard without yielding to other work, and accounts control their own
+//!   templates. All work for a user, including work on dropped results, therefore counts against a
+//!   single budget.
 
 use super::token::Signed;
 use super::user::{Rights, Rules, User};
@@ -150,6 +151,8 @@ impl TemplateValues<'_> {
         let mut results = Vec::with_capacity(count);
         let mut chosen: Vec<&str> = Vec::new();
         for combination in 0..count {
+            // `combination` is a mixed-radix number, with one digit per template that selects its
+            // value.
             let mut left = combination;
             chosen.clear();
             chosen.extend(templates.iter().map(|(_, values)| {

@@ -39,6 +39,8 @@ impl Window {
         let end = today(time(&self.end)?).ok()?;
         let until = |end: &ZonedDateTime| Duration::try_from(now.duration_until(end)).ok();
         let has_begun = start < *now;
+        // The pair is: whether the window spans midnight, and whether today's end time is still
+        // ahead.
         match (start > end, end > *now) {
             // The window spans midnight and started yesterday.
             (true, true) => until(&end),

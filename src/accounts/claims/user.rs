@@ -17,7 +17,7 @@ pub struct User {
     pub rights: Rights,
     /// The user's account, if one of its signing keys has signed the token.
     pub issuer_account: String,
-    /// In lower case.
+    /// The user's tags, in lower case.
     pub tags: Vec<String>,
 }
 
@@ -46,7 +46,7 @@ pub struct Rights {
     /// If set, the JWT alone authenticates the user, without a signed nonce.
     pub bearer_token: bool,
     pub proxy_required: bool,
-    /// Empty means all.
+    /// The connection types that the user may use. Empty means all.
     pub allowed_connection_types: Vec<String>,
 }
 
@@ -114,6 +114,7 @@ impl Signed<User> {
         let mut issues = Issues::default();
         self.base.check_times(now, &mut issues);
         let rights = &self.claims.rights;
+        // The boolean says whether a rule may name a queue group.
         rights.subscribe.check(true, &mut issues);
         rights.publish.check(false, &mut issues);
         for source in &rights.sources {

@@ -1,4 +1,4 @@
-//! The authentication settings, gathered into one value for `auth` to compile.
+//! The authentication settings, gathered into one value for the `auth` module to compile.
 //!
 //! *Control path.* The value borrows from the options or claims that it was built from.
 
@@ -31,7 +31,8 @@ pub struct Access<'a> {
     pub needs_nonce: bool,
 }
 
-/// For each kind of listener, its connection type if that listener maps certificates to users.
+/// One element per kind of listener: its connection type if it maps certificates to users, and
+/// otherwise `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CertMappedTypes(pub [Option<ConnectionType>; 7]);
 
@@ -59,8 +60,8 @@ pub struct Callout {
     pub auth_users: Vec<String>,
     /// The public xkey of the service, if requests are encrypted.
     pub xkey: Option<String>,
-    /// The accounts, besides `$G`, whose configured users are delegated to the service. Empty means
-    /// all.
+    /// The accounts whose configured users the service authenticates, in addition to `$G`. Empty
+    /// means all.
     pub allowed_accounts: Vec<AccountId>,
 }
 

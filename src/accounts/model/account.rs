@@ -1,7 +1,7 @@
 //! Accounts: isolated subject spaces, and the subjects that they share with each other.
 //!
-//! *Control path.* Subjects and patterns are validated strings, which `account` compiles. Modelled
-//! on nats-server's `opts.go` and `accounts.go`.
+//! *Control path.* Subjects and patterns are validated strings, which the routing code's `account`
+//! module compiles. Modelled on nats-server's `opts.go` and `accounts.go`.
 
 use super::JetstreamLimits;
 use super::{Permissions, TrustedAccount};

@@ -1,4 +1,4 @@
-//! The durability of a file stream: `flushed` or `written`. *Control path.* Pure.
+//! The durability of a file stream: `flushed` or `written`. *Control path.* No I/O.
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {

@@ -1,7 +1,7 @@
 //! Grants: a user's rights on streams, key-value buckets and object stores.
 //!
 //! *Control path.* Patterns are validated strings. A user with grants can access JetStream only
-//! through them.
+//! through its grants. An *asset* here is a stream, a bucket or an object store.
 
 use trunkline_base::subject::{Pattern, has_white_space};
 
@@ -27,7 +27,8 @@ pub struct AssetGrant {
     /// Restricts the grant to these subject patterns, or key patterns for a bucket. Empty means
     /// all.
     pub only: Vec<String>,
-    /// The grant's label in explanations, and its key in [`super::Places`].
+    /// The text that names this grant when an access decision is explained. It is also the grant's
+    /// key in `RuleLocations`.
     pub rule: String,
 }
 
@@ -153,8 +154,8 @@ impl AssetGrant {
 }
 
 impl Grants {
-    /// Parses the grants in a JWT's tags, such as `trunkline.grant:stream:ORDERS:read+write:a.>`.
-    /// Returns `None` if no tag is a grant.
+    /// Parses the grants in a JWT's tags, such as
+    /// `trunkline.parse_grant:stream:ORDERS:read+write:a.>`. Returns `None` if no tag is a grant.
     ///
     /// # Errors
     /// If a grant tag is malformed. The caller must reject the user, who would otherwise be

@@ -1,4 +1,5 @@
-//! An account's JetStream limits, including the per-replica tiers of a JWT. *Control path.* Pure.
+//! An account's JetStream limits, including the tiers of a JWT, which give each replica count its
+//! own limits. *Control path.* No I/O.
 
 use super::Durability;
 use serde::Serialize;
@@ -29,7 +30,7 @@ pub struct JetstreamLimits {
     pub durability: Option<Durability>,
 }
 
-/// The limits of tiers R1 to R5, for those that the JWT defines.
+/// The limits of tiers R1 to R5. `None` for a tier that the JWT does not define.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tiers([Option<Tier>; TIERS]);
 
@@ -65,7 +66,7 @@ impl JetstreamLimits {
         }
     }
 
-    /// Builds tiered limits, calling `of_replicas` for each tier. Returns `None` if no tier is
+    /// Builds tiered limits, calling `tier_limits` for each tier. Returns `None` if no tier is
     /// defined.
     pub fn tiered(of_replicas: impl Fn(usize) -> Option<JetstreamLimits>) -> Option<Self> {
         let tiers = std::array::from_fn(|index| Some(of_replicas(index + 1)?.tier()));

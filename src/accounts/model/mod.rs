@@ -1,7 +1,8 @@
 //! The settings of accounts and users, as plain values.
 //!
-//! *Control path.* Pure: only values and their accessors. `config` builds them from a configuration
-//! file or from JWTs. `account` and `auth` compile them into the structures that shards query.
+//! *Control path.* No I/O: only values and their accessors. `config` builds them from a
+//! configuration file or from JWTs. `account` and `auth` compile them into the structures that
+//! shards query.
 //!
 //! - A value does not record which source it came from.
 //! - The code that builds a value has already validated its subjects, names and limits.

@@ -57,8 +57,8 @@ pub struct OidcRule {
     pub connection_types: Option<Vec<ConnectionType>>,
 }
 
-/// Whether keys fetched from `url` are safe from tampering on the network: it uses HTTPS or
-/// loopback.
+/// Whether keys fetched from `url` are safe from tampering on the network: the URL must use HTTPS,
+/// or name a loopback host.
 pub fn is_safe_for_keys(url: &str) -> bool {
     let Some(rest) = url.strip_prefix("http://") else {
         return url.starts_with("https://");

@@ -1,6 +1,6 @@
 //! Permissions: the subjects that a user may publish and subscribe to.
 //!
-//! *Control path.* Patterns are validated strings, which `auth` compiles.
+//! *Control path.* Patterns are validated strings, which the `auth` module compiles.
 
 use super::Grants;
 use std::collections::BTreeMap;
@@ -32,8 +32,8 @@ impl Permissions {
 /// The `file:line` location of each rule in the configuration. A key is the name of a list
 /// (`publish.allow`), optionally followed by a space and one of its entries.
 ///
-/// All values compare equal, because moving a rule to another line does not change the user's
-/// permissions.
+/// Any two `RuleLocations` compare equal, because moving a rule to another line does not change the
+/// user's permissions.
 #[derive(Clone, Debug, Default, Eq)]
 pub struct Places(pub Option<Arc<BTreeMap<String, String>>>);
 

@@ -54,8 +54,8 @@ pub(super) fn fill(text: &str, values: &mut Values<'_>) -> Result<String, String
     fill_with(text, values, as_token)
 }
 
-/// Substitutes the placeholders in a list of subjects or keys. A key is listed with both the
-/// current and the 0.4 escaping.
+/// Substitutes the placeholders in a list of subjects or keys. If release 0.4 escaped a key
+/// differently, that form is added to the list too.
 fn fill_all(
     texts: &mut Vec<String>,
     are_keys: bool,
@@ -64,6 +64,7 @@ fn fill_all(
     let mut former = Vec::new();
     for text in texts.iter_mut().filter(|text| text.contains("{{")) {
         let before = text.split("{{").next().unwrap_or_default();
+        // In a subject, a placeholder after `$KV.<bucket>.` is part of a key too.
         if are_keys
             || before
                 .split_once("$KV.")
@@ -135,6 +136,7 @@ impl Permissions {
         };
         for rules in [&mut self.publish, &mut self.subscribe] {
             for list in rules.allow.iter_mut().chain([&mut rules.deny]) {
+                // `false`: these are subjects, not bucket keys.
                 fill_all(list, false, &mut values)?;
             }
         }

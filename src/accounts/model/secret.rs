@@ -4,7 +4,8 @@
 
 use std::fmt;
 
-/// A password or token. It is pointer-sized, because each client has several and most are empty.
+/// A password or token. The double box keeps it pointer-sized, because each client has several and
+/// most are empty.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(Option<Box<Box<[u8]>>>);
 

@@ -67,7 +67,7 @@ pub enum Resolver {
 pub struct ResolverTls {
     /// `None` uses the system's certificate authorities.
     pub ca_file: Option<PathBuf>,
-    /// The files of the server's own certificate and key.
+    /// The paths of the server's own certificate and key.
     pub identity: Option<(PathBuf, PathBuf)>,
     /// The resolver's certificate is not verified.
     pub insecure: bool,
@@ -130,6 +130,7 @@ impl Trust {
         let Some(is_strict) = self.signer(&claims.base.issuer) else {
             return invalid("the token is not signed by a trusted operator");
         };
+        // The time does not matter, because `has_errors` ignores the validity period.
         let issues = claims.issues(0);
         if issues.has_errors() {
             return invalid(&issues.to_string());

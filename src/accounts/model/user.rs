@@ -1,7 +1,7 @@
 //! Users and their credentials.
 //!
-//! *Control path.* `auth` compiles users into the structures that sessions query. Modelled on
-//! nats-server's `opts.go` and `auth.go`.
+//! *Control path.* The `auth` module compiles users into the structures that sessions query.
+//! Modelled on nats-server's `opts.go` and `auth.go`.
 
 use super::{Permissions, Secret, Trust};
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl User {
         self.credentials.name()
     }
 
-    /// Whether `called` is the user's name or nkey.
+    /// Whether `name` is the user's name or nkey.
     pub fn is_called(&self, called: &str) -> bool {
         self.name() == called
     }

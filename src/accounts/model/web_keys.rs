@@ -1,5 +1,5 @@
 //! Selects the signature keys from a JSON Web Key Set (RFC 7517), and records why the other keys
-//! are unusable. *Control path.* Pure.
+//! are unusable. *Control path.* No I/O.
 
 use super::OIDC_ALGORITHMS;
 use data_encoding::BASE64URL_NOPAD;
