@@ -39,6 +39,7 @@ impl ApiError {
     /// Like `with`, for a description with two placeholders.
     #[must_use]
     pub fn with_both(&self, first: &str, second: &str) -> ApiError {
+        // Split after the first placeholder, and fill in each half separately.
         let (start, rest) = self
             .description
             .split_at(self.description.find('}').map_or(0, |end| end + 1));

@@ -1,7 +1,7 @@
 //! Converts JetStream errors and statuses to failures for the monitor. *Control path.*
 //!
 //! Responses are inspected in their serialized form, as they are sent. Every error is therefore
-//! counted, wherever it originated, and it raises an alert unless this module lists it as expected.
+//! counted, wherever it originated, and raises an alert unless this module lists it as expected.
 
 use crate::config::StreamConfig;
 use crate::errors::{self, ApiError};
@@ -51,7 +51,7 @@ pub fn unwanted() -> Failure {
     )
 }
 
-/// Returns the kind of stream operation in which applications expect this failure.
+/// If applications expect this failure, returns the kind of stream operation that it belongs to.
 pub fn attempt_of(reason: Reason) -> Option<Attempt> {
     match reason.outcome {
         _ if !reason.is_expected => None,
@@ -121,12 +121,13 @@ pub fn of_answer(to: &[u8], headers: &[u8], payload: &[u8]) -> Option<Failure> {
         [] => of_status(headers).filter(|_| !to.is_empty())?,
         _ => from_api_response(payload.strip_prefix(API_START)?)?,
     };
-    // The requester is a mirror or source, which reports its own errors.
+    // A reply subject under `$JSC.` belongs to a mirror or source, which reports its own errors.
     failure.reason = failure.reason.expected_if(to.starts_with(b"$JSC."));
     Some(failure.of_message(b"", to))
 }
 
-/// `answer` starts with the remainder of the `type` value, which the `error` field follows.
+/// Parses the error of an API response. `response` is the text after `API_RESPONSE_PREFIX`: the
+/// rest of the `type` value, and then the `error` field if there is one.
 fn from_api_response(answer: &[u8]) -> Option<Failure> {
     let (kind, rest) = answer.split_at(memchr::memchr(b'"', answer)?);
     let rest = rest.strip_prefix(br#"","error":"#)?;

@@ -1,7 +1,8 @@
 //! The ledgers of streams and consumers: message counts, broken down by how each message ended.
 //!
-//! Counting starts when a server starts running the stream. Only the counts in [`LostWork`] are
-//! stored, and survive restarts and failovers.
+//! A message is *unfinished* while a consumer still has to process it. An *origin* is the stream
+//! that a mirror or source copies from. Counting starts when a server starts running the stream.
+//! Only the counts in [`LostWork`] are stored, and survive restarts and failovers.
 
 use crate::json::Time;
 use serde::ser::SerializeMap;
@@ -57,9 +58,9 @@ impl Cause {
         Cause::Origin,
     ];
 
-    /// Whether an unfinished message that ends this way counts as lost work. It does not if a user
-    /// asked for its removal, or if a newer value replaced it outside a queue. `is_queue` means
-    /// that the stream keeps messages only until they are finished.
+    /// Whether an unfinished message that ends this way counts as lost work. It does not count if a
+    /// user asked for the removal, or if a newer value replaced it outside a queue. `is_queue`
+    /// means that the stream keeps messages only until they are finished.
     #[inline]
     pub fn loses_work(self, is_queue: bool) -> bool {
         match self {
@@ -116,7 +117,8 @@ pub struct LostTo {
     /// The time of the latest loss, in nanoseconds since the Unix epoch.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub last_at: u64,
-    /// The creation time of a recreated origin whose reused sequences are included in this count.
+    /// If an origin was recreated and reused sequences, and those are included in this count: the
+    /// creation time of the new origin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin_created: Option<Time>,
 }
@@ -214,7 +216,7 @@ impl LostWork {
     }
 }
 
-/// The kinds of operation that applications expect to fail at times, as long as other attempts
+/// The kinds of operation for which occasional failures are normal, as long as other attempts
 /// succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {

@@ -1,5 +1,5 @@
 //! An index from subject patterns to their owners, used for stream subjects and consumer filters.
-//! *Both paths.*
+//! *Hot path and control path.*
 //!
 //! It is a trie of tokens, and a search visits only the branches that can match. Unlike the trie in
 //! `interest`, it can also find the patterns that overlap another pattern, which requires each node
@@ -78,8 +78,8 @@ impl<'a> Comparison<'a> {
         Comparison { meter, end }
     }
 
-    /// Starts a comparison without a limit, for a configuration that was accepted before. After a
-    /// restart, streams are loaded in a different order.
+    /// Starts a comparison without a limit, for a configuration that was accepted before. A restart
+    /// loads streams in a different order, so the same comparison could otherwise exceed the limit.
     pub fn unlimited(meter: &'a Meter) -> Comparison<'a> {
         let end = meter.after(usize::MAX / 2);
         Comparison { meter, end }
@@ -203,6 +203,7 @@ impl Patterns {
         let mut next = self.top.map(|top| (top, 0));
         while let Some((at, from)) = next.take().or_else(|| branches.pop()) {
             let node = &self.nodes[at];
+            // An offset past the end means that all tokens have matched.
             let Some(rest) = subject.get(from..) else {
                 owners.extend(node.owners.iter().copied());
                 continue;
@@ -234,11 +235,11 @@ impl Patterns {
         owners
     }
 
-    /// Calls `is_it` for the owners of all patterns that overlap `pattern`, in no particular order,
-    /// until it returns `true`. Returns whether it did.
+    /// Calls `predicate` for the owners of all patterns that overlap `pattern`, in no particular
+    /// order, until `predicate` returns `true`. Returns whether that happened.
     ///
     /// # Errors
-    /// Fails if the comparison reaches its limit, or if `is_it` fails.
+    /// Fails if the comparison reaches its limit, or if `predicate` fails.
     pub fn any_overlapping(
         &self,
         pattern: &[u8],
@@ -264,6 +265,7 @@ impl Patterns {
             let Some(token) = token.or(open_end) else {
                 continue;
             };
+            // A stored `>` matches all remaining tokens of `pattern`.
             let step = |theirs: &[u8], child: u32| match theirs {
                 b">" => (child, wanted.len()),
                 _ => (child, depth + 1),

@@ -15,7 +15,8 @@ pub struct PortableStream {
     pub created: Time,
     pub consumers: BTreeMap<String, PortableConsumer>,
     pub sources: SourcePositions,
-    /// The states of the stream's service, such as MQTT sessions, keyed by name.
+    /// The saved states of the service that runs on this stream, such as MQTT sessions, keyed by
+    /// name.
     pub sessions: BTreeMap<Box<[u8]>, Vec<u8>>,
     /// The last assigned sequence, and its timestamp.
     pub last: Sequence,
@@ -30,8 +31,8 @@ pub struct PortableConsumer {
     pub progress: Option<PortableProgress>,
 }
 
-/// Maps each source's key to the last origin sequence that the stream has copied, and the identity
-/// of that origin.
+/// Maps each source's key to the last sequence that was copied from the source's origin (the
+/// upstream stream), and to the identity of that origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourcePositions(pub BTreeMap<Vec<u8>, (Sequence, Vec<u8>)>);
 
@@ -73,8 +74,8 @@ impl PortableStream {
 }
 
 impl SourcePositions {
-    /// Decodes and adds a series of (key, position, identity) records. Returns `None` if it is
-    /// truncated.
+    /// Decodes and adds a series of (key, position, identity) records. Returns `None` if `encoded`
+    /// is truncated.
     pub fn add_run(&mut self, mut run: &[u8]) -> Option<()> {
         while !run.is_empty() {
             let key = run.string()?;

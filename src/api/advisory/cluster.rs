@@ -19,6 +19,7 @@ pub enum ClusterEvent<'a> {
         server: &'a str,
         peer: &'a str,
     },
+    /// The meta group's quorum was changed by a rescue.
     Rescue {
         server: &'a str,
         before: usize,
@@ -102,6 +103,7 @@ impl ClusterEvent<'_> {
             } => {
                 payload.stream = stream;
                 payload.consumer = consumer.unwrap_or_default();
+                // The advisories of streams and consumers have no `cluster` field.
                 payload.cluster = "";
                 payload.leader = &cluster.leader;
                 payload.replicas = Some(&cluster.replicas[..]);

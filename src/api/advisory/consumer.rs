@@ -57,7 +57,8 @@ pub enum Event {
 pub const REMOVED_UNACKED: &str = "Unacknowledged message was deleted";
 
 impl Event {
-    /// Returns the failure to report if this event ends a message without an ack.
+    /// Returns the failure to report if this event means that the consumer is done with a message
+    /// that was never acked.
     pub fn failure(&self, stream: &StreamConfig, consumer: &ConsumerConfig) -> Option<Failure> {
         let (sequence, mut failure) = match self {
             Event::MaxDeliveries { sequence, .. } => {

@@ -175,7 +175,8 @@ pub struct Origin<'a> {
     pub domain: &'a str,
 }
 
-/// The union of the fields of all advisories, in an order that is right for each of them.
+/// The union of the fields of all advisories, ordered so that each advisory gets nats-server's
+/// field order.
 #[derive(Default, Serialize)]
 struct Payload<'a> {
     #[serde(rename = "type")]
@@ -373,6 +374,7 @@ impl Payload<'_> {
         let texts = [Some(&mut self.request), self.response.as_mut(), reason];
         for text in texts.into_iter().flatten() {
             let whole = *text;
+            // Cut at the last character boundary within the limit.
             let mut ends = (0..=bytes_max.min(whole.len())).rev();
             *text = ends.find_map(|end| whole.get(..end)).unwrap_or_default();
         }

@@ -22,7 +22,8 @@ use trunkline_base::codec::{Put, Take};
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{self, StreamEnd};
 
-/// A message, named by its subject, or a file, which has sequence 0.
+/// An entry is either a message, whose name is its subject, or metadata such as `state.json`, whose
+/// sequence is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry<'a> {
     pub name: &'a [u8],
@@ -50,6 +51,7 @@ pub struct Writer {
 
 impl Default for Writer {
     fn default() -> Writer {
+        // `true` enables compression of the output.
         Writer {
             s2: S2::new(true),
             plain: MAGIC.to_vec(),
@@ -63,6 +65,7 @@ impl Writer {
     pub fn add(&mut self, entry: &Entry<'_>) {
         let parts = [entry.name, entry.headers, entry.payload];
         let [name, headers, payload] = parts.map(|part| part.len() as u64);
+        // Zigzag encoding.
         let time = ((entry.time << 1) ^ (entry.time >> 63)).cast_unsigned();
         self.plain
             .numbers(&[name, time, entry.sequence, headers, payload]);
@@ -90,7 +93,8 @@ impl Writer {
 pub struct Reader {
     s2: S2,
     packed: Vec<u8>,
-    /// The number of bytes of `packed` already decompressed. `read` is the same cursor for `plain`.
+    /// The number of bytes of `compressed` already decompressed. `decompressed_offset` is the
+    /// number of bytes of `decompressed` already parsed.
     unpacked: usize,
     plain: Plain,
     read: usize,
@@ -114,7 +118,8 @@ pub enum Next<'a> {
     /// The name and contents of a file from the stream's directory, in a tar archive.
     File(String, Vec<u8>),
     End,
-    /// This many bytes were decompressed. The next call may return an entry.
+    /// This many bytes were decompressed, or consumed as a PAX header. The next call may return an
+    /// entry.
     Unpacked(usize),
     /// More input is needed.
     Hungry,
@@ -129,7 +134,7 @@ impl stages::Reader for Plain {
         bytes.len()
     }
 
-    /// Stops the decoder after each block.
+    /// The decoder reports its work here. Returning `false` stops it after each block.
     fn pay(&mut self, _steps: usize) -> bool {
         false
     }
@@ -141,6 +146,7 @@ impl stages::Reader for Plain {
 
 impl Default for Reader {
     fn default() -> Reader {
+        // A reader only decodes, so it needs no compressor.
         Reader {
             s2: S2::new(false),
             packed: Vec::new(),
@@ -178,12 +184,15 @@ impl Reader {
                 start if start.starts_with(MAGIC) => {
                     (self.version, self.read) = (Version::Entries, MAGIC.len())
                 }
+                // Too little data to decide. The first 7 bytes of `MAGIC` exclude its version
+                // digit: if they match, there is no need to wait for a whole tar block.
                 start
                     if start.len() < TAR_BLOCK && !start.starts_with(&MAGIC[..7])
                         || start.len() < MAGIC.len() =>
                 {
                     return self.unpack();
                 }
+                // The magic field of a tar header.
                 start if start.get(257..262) == Some(b"ustar") => self.version = Version::Tar,
                 _ => return Err("it is no archive of a stream, or of a later version".to_owned()),
             }
@@ -214,6 +223,7 @@ impl Reader {
         self.read = start + name + headers + payload;
         let (name, content) = self.plain.0[start..self.read].split_at(name);
         let (headers, payload) = content.split_at(headers);
+        // Zigzag decoding.
         let time = ((time >> 1) ^ (time & 1).wrapping_neg()).cast_signed();
         let entry = Entry {
             name,

@@ -1,7 +1,7 @@
 //! The metadata key that marks a stream as a NATS Streaming channel. *Control path.*
 //!
-//! A channel is an ordinary stream without a service. JetStream checks for the key because a
-//! channel reserves no bytes and has no default consumer limit.
+//! A channel is an ordinary stream, with two exceptions for which JetStream checks the key: its
+//! `max_bytes` is not reserved, and it has no default consumer limit.
 
 use super::StreamConfig;
 use trunkline_base::subject::{Pattern, is_short_enough};

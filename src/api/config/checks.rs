@@ -205,7 +205,8 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
     }
     let subjects = || config.subjects.iter().map(String::as_str);
     patterns::check_size(subjects())?;
-    // This work is paid for by the size of the request, so the meter is not read.
+    // The caller has already charged this work by the size of the request, so this meter's count is
+    // discarded.
     let meter = Meter::default();
     let all = Patterns::numbered(subjects());
     let comparison = Comparison::new(&meter);
@@ -221,7 +222,7 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
                 return refuse("capturing all subjects requires replicas of 1");
             }
         }
-        // The stream would capture its own acks.
+        // Without `no_ack`, a stream on these subjects would capture its own acks.
         if !config.no_ack {
             for (own, allowed, text) in [
                 (

@@ -1,5 +1,5 @@
-//! The setting that makes a stream's direct gets consistent. It is a metadata key, so that any
-//! client can set it. *Control path.*
+//! The setting that makes a stream's direct gets consistent. The setting is a metadata key, so that
+//! any client can set it. *Control path.*
 
 use super::StreamConfig;
 use super::extensions::{CONSISTENT_READS_KEY, switch};

@@ -68,8 +68,9 @@ pub(super) fn fill_in_window(
     Ok(())
 }
 
-/// Enables the features that others depend on. Delete markers need per-message TTLs. Both delete
-/// markers and schedules replace older messages, so they need rollups.
+/// Enables the features that delete markers and schedules depend on. Delete markers need
+/// per-message TTLs. Both delete markers and schedules replace older messages, so they need
+/// rollups.
 pub(super) fn fill_in_rollups(config: &mut StreamConfig) -> Result<(), ApiError> {
     let has_markers = config.subject_delete_marker_ttl != Nanos::ZERO;
     let refuse = |text| Err(STREAM_INVALID_CONFIG.with(text));

@@ -19,7 +19,7 @@ pub const DEAD_LETTER_KEY: &str = "trunkline.dead_letter_subject";
 pub const ORDER_KEY: &str = "trunkline.order_by";
 pub const NAK_BACKOFF_KEY: &str = "trunkline.nak_backoff";
 pub const REDELIVER_KEY: &str = "trunkline.redeliver_on_disconnect";
-/// The name of the user that owns a consumer, or a stream with sources. Set by the server.
+/// The name of the owning user, on a consumer or on a stream with sources. Set by the server.
 pub const OWNER_KEY: &str = "trunkline.owner";
 
 /// Lists the settings that the last update dropped. This key is stored.
@@ -143,6 +143,7 @@ impl Extensions {
         let unknown = unknown.map(|key| {
             let kind = self.kind;
             let key = format!("{key:.100}");
+            // Suggest a similar key, if there is one.
             let hint = self.nearest(&key).map(|it| format!("; did you mean {it}?"));
             let hint = hint.unwrap_or_default();
             format!("has the metadata {key:?}, which is not a setting of a {kind}{hint}")
@@ -181,6 +182,7 @@ impl Extensions {
             .keys
             .iter()
             .map(|it| (strsim::damerau_levenshtein(&key, it), *it));
+        // Allow one edit per five characters.
         let near = all.filter(|(distance, it)| *distance <= it.len() / 5);
         near.min().map(|(_, it)| it)
     }

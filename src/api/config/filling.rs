@@ -2,7 +2,7 @@
 //!
 //! Such a stream already has its final configuration and its replicas. It accepts no publishes,
 //! removes no messages on its own, and runs no consumers, schedules or sources. An update with
-//! [`FILLED`] opens it.
+//! [`FILLED`] opens it for normal use.
 //!
 //! Invariant: only a new stream can be marked, so no request can rewrite a stream that has been in
 //! service.
@@ -12,7 +12,7 @@ use crate::errors::{ApiError, STREAM_INVALID_CONFIG, STREAM_OFFLINE};
 use crate::json::Time;
 
 /// The value is the creation time of the original stream. The copy adopts that time, because a
-/// source uses it to identify its origin.
+/// source uses it to recognize the stream that it copies from.
 pub const FILLING_KEY: &str = "trunkline.filling";
 /// The value of `FILLING_KEY` with which an update opens the stream. It is not stored.
 pub const FILLED: &str = "done";
@@ -54,8 +54,9 @@ pub fn check_new(config: &StreamConfig) -> Result<(), ApiError> {
     }
 }
 
-/// Validates `FILLING_KEY` in an update, and removes it if the update opens the stream. An
-/// application that declares its stream too early must not open it by accident.
+/// Validates `FILLING_KEY` in an update, and removes it if the update opens the stream. An update
+/// that merely omits the key is rejected, so that an application that declares its stream too early
+/// cannot open it by accident.
 pub(super) fn update(old: &StreamConfig, new: &mut StreamConfig) -> Result<(), ApiError> {
     match [old, new].map(|it| it.metadata.get(FILLING_KEY)) {
         [_, Some(value)] if value == FILLED => {

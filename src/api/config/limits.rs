@@ -19,8 +19,8 @@ pub struct ServerLimits {
     /// This limit and `max_request_batch` apply to each consumer. Zero means unlimited.
     pub max_ack_pending: i64,
     pub max_request_batch: i64,
-    /// The consumer limit of a stream if neither it nor its account sets one. -1 and zero mean
-    /// unlimited.
+    /// The consumer limit of a stream if neither the stream nor its account sets one. -1 and zero
+    /// mean unlimited.
     pub default_max_consumers: i64,
     pub batch: BatchLimits,
     /// Whether direct gets are consistent, unless the stream or its account overrides this.
@@ -80,8 +80,8 @@ pub(super) fn check_stream_bytes(
     Ok(())
 }
 
-/// Checks that a reservation of `bytes` fits both the account, which has reserved `by_account` for
-/// other streams, and the server, which has `unreserved` bytes left.
+/// Checks that a reservation of `bytes` fits both the account and the server. The account has
+/// reserved `account_reserved` bytes for other streams, and the server has `unreserved` bytes left.
 pub fn check_reservation(
     limits: &AccountLimits,
     storage: Storage,

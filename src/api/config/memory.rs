@@ -14,6 +14,7 @@ const PART_BYTES: usize = 384;
 /// derived from it. The estimate is based on the JSON, so that no field can be missed.
 pub fn memory_of(config: &impl Serialize) -> usize {
     let text = json::write(config);
+    // Commas separate JSON values, and dots separate subject tokens.
     let parts = memchr::memchr2_iter(b',', b'.', &text).count();
     COPIES * text.len() + PART_BYTES * parts
 }

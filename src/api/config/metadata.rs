@@ -35,7 +35,7 @@ const STATUS_PREFIX: &str = "_nats.trunkline.";
 pub struct ArchivedPeriod {
     /// The last archived sequence.
     seq: u64,
-    /// `since` and `time` are the earliest and the latest restorable point in time.
+    /// The earliest point in time that can be restored. `time` is the latest.
     since: Time,
     time: Time,
 }
@@ -103,6 +103,7 @@ pub(super) fn remove_own(metadata: &mut BTreeMap<String, String>) {
 pub(super) fn required_level(config: &StreamConfig) -> u32 {
     let is_async = config.persist_mode == PersistMode::Async;
     let has_counters = config.allow_msg_counter;
+    // Pairs of a condition and the level that it requires, highest level first.
     let levels = [
         (
             config.allow_batched || config.origins().any(|it| it.consumer.is_some()),

@@ -169,7 +169,7 @@ pub enum PersistMode {
     #[default]
     #[serde(alias = "")]
     Default,
-    /// Before it reaches stable storage.
+    /// The message counts as stored before it reaches stable storage.
     Async,
 }
 

@@ -109,7 +109,8 @@ impl StreamSource {
         }
     }
 
-    /// Returns the filters and the destinations as two space-separated words.
+    /// Returns the filters and the destinations as two space-separated words. Within a word,
+    /// several subjects are separated by form feeds.
     pub fn selection(&self) -> String {
         let or_all = |subject: &str| match subject {
             "" => ">".to_owned(),
@@ -318,7 +319,7 @@ pub fn check_origins<'a>(
 
 /// Whether messages could flow back into a stream. Two streams may source each other if their
 /// filters exclude their own subjects. As in nats-server, a second path to an already visited
-/// origin also counts, because its messages would be copied twice.
+/// origin also counts as a cycle, because its messages would be copied twice.
 fn has_cycle<'a: 'b, 'b>(
     config: &'b StreamConfig,
     find: &impl Fn(&str) -> Option<&'a StreamConfig>,

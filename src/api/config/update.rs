@@ -107,7 +107,8 @@ pub fn check_switches(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<
 pub fn is_same(existing: &StreamConfig, requested: &StreamConfig) -> bool {
     let mut requested = without_server_metadata(requested);
     OF_STREAMS.inherit(&existing.metadata, &mut requested.metadata);
-    // nats-py sets this on every bucket, and nats-server 2.10 ignored it.
+    // nats-py sets `allow_msg_ttl` on every bucket, and nats-server 2.10 ignored it. An existing
+    // bucket without it therefore still matches.
     requested.allow_msg_ttl &= existing.allow_msg_ttl || !existing.name.starts_with("KV_");
     // Up to 2.12, nats-server also gave the default window to streams with sources.
     let has_earlier_default =

@@ -125,7 +125,7 @@ pub fn sampling(frequency: &str) -> Result<u32, ApiError> {
     let syntax = format!("strconv.Atoi: parsing {number:?}: invalid syntax");
     match number.parse::<i64>() {
         Ok(percent @ 0..) => Ok(u32::try_from(percent).unwrap_or(u32::MAX)),
-        // This is how Go formats a nil error.
+        // nats-server prints a nil error for a negative number, and Go formats that as `<nil>`.
         Ok(_) => Err(errors::CONSUMER_INVALID_SAMPLING.with("<nil>")),
         Err(_) => Err(errors::CONSUMER_INVALID_SAMPLING.with(syntax)),
     }
@@ -277,7 +277,7 @@ fn check_limits(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<()
     )
 }
 
-/// Filters need not be subsets of the stream's subjects.
+/// Validates the filters. They need not be subsets of the stream's subjects.
 fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
     reject_if(
         !config.filter_subject.is_empty() && !config.filter_subjects.is_empty(),
@@ -288,7 +288,8 @@ fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
         &errors::CONSUMER_EMPTY_FILTER,
     )?;
     patterns::check_size(config.filters())?;
-    // This work is paid for by the size of the request, so the meter is not read.
+    // The caller has already charged this work by the size of the request, so this meter's count is
+    // discarded.
     let meter = Meter::default();
     let comparison = Comparison::new(&meter);
     let all = Patterns::numbered(config.filters());

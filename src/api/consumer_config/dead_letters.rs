@@ -9,11 +9,11 @@ use trunkline_base::subject::{self, Pattern};
 
 pub use crate::config::extensions::DEAD_LETTER_KEY;
 
-/// Maximum length of the subject, so that its messages fit in any control line.
+/// Maximum length of the subject, so that it fits in any control line.
 const SUBJECT_BYTES_MAX: usize = 1024;
 
-/// Returns the subject in the metadata, unvalidated. `false` disables dead letters. The comparison
-/// ignores case, because Python writes `False`.
+/// Returns the subject in the metadata, unvalidated. The value `false` disables dead letters. The
+/// comparison ignores case, because Python writes `False`.
 pub fn raw_dead_letter_subject(metadata: &Metadata) -> Option<&str> {
     let subject = metadata.get(DEAD_LETTER_KEY)?;
     (!subject.eq_ignore_ascii_case("false")).then_some(subject)

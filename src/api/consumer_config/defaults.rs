@@ -14,8 +14,8 @@ const PIN_TIMEOUT: Nanos = Nanos::from_secs(120);
 /// other servers rely on this value.
 pub(super) const SOURCE_HEARTBEAT: Nanos = Nanos::from_secs(1);
 
-/// Fills in the defaults of `config`. A pedantic request is rejected wherever this would override
-/// what it says.
+/// Fills in the defaults of `config`. A pedantic request is rejected if one of its values would
+/// have to be overridden.
 ///
 /// # Errors
 /// Only pedantic requests can fail.
@@ -108,7 +108,8 @@ fn fill_in_limits(
     refuse: impl Fn(bool, &str) -> Result<(), ApiError>,
 ) -> Result<(), ApiError> {
     let of_stream = &around.stream.consumer_limits;
-    // With this limit, the consumer of a mirror or source would be rejected for not using acks.
+    // The consumer of a mirror or source may use no acks. It must not inherit `max_ack_pending`,
+    // which is rejected without acks.
     let is_feed_without_acks = !config.is_worker() && config.ack_policy == AckPolicy::None;
     if config.max_ack_pending == 0 && !is_feed_without_acks {
         let text = "max_ack_pending must be set if it's configured in stream limits";

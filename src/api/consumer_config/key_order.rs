@@ -1,7 +1,9 @@
-//! Per-key ordering: the rule that derives a key from a subject. It is a metadata key, so that any
-//! client can set it. *The rule: hot path. The checks: control path.*
+//! Per-key ordering: the rule that derives a key from a subject. The rule is set through the
+//! consumer's metadata, so that any client can set it. *The rule: hot path. The checks: control
+//! path.*
 //!
-//! [`KeyRule::of`] is the only reader of the setting, so any alternative spelling belongs there.
+//! [`KeyRule::from_config`] is the only reader of the setting, so any alternative spelling belongs
+//! there.
 
 use super::{AckPolicy, ConsumerConfig};
 use crate::errors::{ApiError, CONSUMER_KEY_ORDER_INVALID, CONSUMER_KEY_ORDER_NEEDS_EXPLICIT_ACKS};
@@ -25,6 +27,7 @@ pub enum KeyRule {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Token {
     Literal(Box<[u8]>),
+    /// A `*`: the subject's token is part of the key.
     Key,
     Rest,
 }
@@ -122,8 +125,8 @@ pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
     }
 }
 
-/// Rejects changes to the rule. Deferred messages are tracked by key, so a different rule would
-/// lose them.
+/// Rejects changes to the rule. Deferred messages (those that wait for an earlier message with the
+/// same key) are tracked by key, so a different rule would lose them.
 pub(super) fn check_update(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiError> {
     if KeyRule::of(old) == KeyRule::of(new) {
         Ok(())

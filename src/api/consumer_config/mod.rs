@@ -149,12 +149,12 @@ pub enum PriorityPolicy {
 
 impl ConsumerConfig {
     /// Whether the consumer serves clients, as opposed to a mirror or source. In a work queue, the
-    /// filters of such consumers must not overlap.
+    /// filters of consumers that serve clients must not overlap.
     pub fn is_worker(&self) -> bool {
         !self.direct && !self.sourcing
     }
 
-    /// Records the API level that this configuration requires in its metadata.
+    /// Stores the required API level in this configuration's metadata.
     pub fn record_required_level(&mut self) {
         let has_pause = self.pause_until.is_some_and(|until| !until.time.is_zero());
         let has_priorities = self.priority_policy != PriorityPolicy::None
@@ -178,6 +178,7 @@ impl ConsumerConfig {
         self.is_durable() || outlasts_restart && !self.mem_storage && !self.direct
     }
 
+    /// Whether the consumer pushes messages to a deliver subject.
     pub fn is_push(&self) -> bool {
         !self.deliver_subject.is_empty()
     }

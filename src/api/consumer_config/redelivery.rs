@@ -14,7 +14,8 @@ const GRACE_MIN: Duration = Duration::from_millis(250);
 pub struct Redelivery {
     /// Whether a nak without a delay follows `backoff`.
     pub has_nak_backoff: bool,
-    /// How long after a worker disconnects its messages are redelivered.
+    /// The delay between a client's disconnect and the redelivery of its unacknowledged messages.
+    /// `None` if a disconnect causes no redelivery.
     pub grace: Option<Duration>,
 }
 

@@ -34,7 +34,8 @@ pub fn changed_fields<T: Serialize>(old: &T, new: &T) -> Vec<FieldChange> {
         .collect()
 }
 
-/// The settings of a new stream or consumer, without its name and those that are off or unlimited.
+/// The settings of a new stream or consumer, except for its name and the settings that are off or
+/// unlimited.
 pub fn initial_fields<T: Serialize>(config: &T) -> Vec<FieldChange> {
     let mut fields = into_object(serde_json::to_value(config).ok());
     let unset = [json!(false), json!(0), json!(-1), json!(""), json!({})];
@@ -66,8 +67,9 @@ fn differences<'a>(
     })
 }
 
-/// Limits the size of `value`. If either version of a list is long, only the elements that `other`
-/// lacks are kept, followed by `"…"`, so that one removed subject among hundreds still shows.
+/// Limits the size of `value`. `other` is the same field in the other configuration. If either is a
+/// long list, only the elements that `other` lacks are kept, followed by `"…"`, so that one removed
+/// subject among hundreds still shows.
 fn shortened(value: &Value, other: &Value) -> Value {
     let is_long = |value: &Value| value.to_string().len() > VALUE_BYTES_MAX;
     let value = match (value, other) {

@@ -1,5 +1,5 @@
 //! The events in a stream's history: what changed, who asked for it, and how many unfinished
-//! messages it affected. *Control path.*
+//! messages (those that a consumer still had to process) it affected. *Control path.*
 //!
 //! Streams and the meta leader produce events. The monitor stores them and exchanges them with the
 //! other servers (docs/decisions/0066). An event's JSON is both its public and its stored form.
@@ -131,8 +131,8 @@ impl Event {
         }
     }
 
-    /// The id of a replicated stream's deletion. The meta leader knows who asked for it, and the
-    /// stream's leader knows what it discarded. Both record an event with this id.
+    /// The id of a replicated stream's deletion. The meta leader knows who requested the deletion,
+    /// and the stream's leader knows what was discarded. Both record an event with this id.
     pub fn deletion_id(stream_number: u64) -> String {
         format!("deletion-{stream_number}")
     }
@@ -148,7 +148,8 @@ impl Event {
         self.uncounted = false;
         self.messages = messages;
         self.unfinished = match config.retention {
-            // The original of a live migration still has all the messages.
+            // This stream is the copy in a live migration, and the original still has all the
+            // messages.
             _ if config.is_filling() => 0,
             Retention::Limits => backlogs.max().unwrap_or(0).min(messages),
             Retention::Interest | Retention::WorkQueue => messages,
@@ -209,7 +210,7 @@ impl Event {
     }
 
     /// Combines two copies of one event. The result does not depend on their order, so servers
-    /// converge however they exchange copies.
+    /// converge regardless of the order in which they exchange copies.
     pub fn merge(&mut self, other: &Event) {
         debug_assert_eq!(self.id, other.id);
         self.time = self.time.min(other.time);

@@ -156,7 +156,7 @@ impl<'de, 'p> Reader<'de, 'p> {
         for (given, value) in object {
             let mut known = names.iter().copied();
             match known.find(|name| name.eq_ignore_ascii_case(given)) {
-                // serde rejects duplicate fields.
+                // serde rejects duplicate fields, so only the last value is kept.
                 Some(name) => match fields.iter_mut().find(|(earlier, _)| *earlier == name) {
                     Some(earlier) => earlier.1 = value,
                     None => fields.push((name, value)),

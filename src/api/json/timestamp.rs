@@ -1,6 +1,6 @@
 //! Formats a stored message's timestamp without the overhead of `fmt`. *Hot path* of direct gets.
 //!
-//! Without this, `kv-get --window 64` uses 6 % more CPU time.
+//! Without this, the benchmark `kv-get --window 64` uses 6 % more CPU time.
 
 use jiff::Timestamp;
 use jiff::tz::Offset;
@@ -20,6 +20,7 @@ pub fn write_time(nanos: u64, into: &mut Vec<u8>) {
     fill(&mut text[14..16], time.minute().unsigned_abs().into());
     fill(&mut text[17..19], time.second().unsigned_abs().into());
     fill(&mut text[20..], nanos % NANOS_PER_SECOND);
+    // Trim the fraction's trailing zeros. If it is all zeros, drop the dot at index 19 too.
     let last = text[20..].iter().rposition(|digit| *digit != b'0');
     into.extend_from_slice(&text[..last.map_or(19, |last| 21 + last)]);
     into.push(b'Z');

@@ -10,16 +10,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::time::Duration;
 
-/// Parses an RFC 3339 time. `Timestamp` ends a day before the end of the year 9999, and later times
-/// are clamped to that limit.
+/// Parses an RFC 3339 time. The range of `Timestamp` ends a day before the end of the year 9999,
+/// and later times are clamped to that limit.
 pub fn read_time(text: &str) -> Option<Timestamp> {
     let time = read_written(text)?.time.0;
     Some(Offset::UTC.to_timestamp(time).unwrap_or(Timestamp::MAX))
 }
 
 /// Parses a time along with its UTC offset. Signed years are rejected: RFC 3339 does not allow
-/// them, and jiff may panic at their limits. So are times before the year 0 in UTC, which would be
-/// written with a sign and could not be read back.
+/// them, and jiff may panic at their limits. Times before the year 0 in UTC are rejected too,
+/// because they would be written with a sign and could not be read back.
 fn read_written(text: &str) -> Option<WrittenTime> {
     if text.starts_with(['+', '-']) {
         return None;
@@ -31,7 +31,7 @@ fn read_written(text: &str) -> Option<WrittenTime> {
         .checked_sub(SignedDuration::from_secs(seconds.into()))
         .ok()?;
     // RFC 3339 offsets are whole minutes and less than a day. Go would reject an entire response
-    // that contained any other.
+    // that contained any other offset, so such a time is kept in UTC.
     let is_valid = seconds % 60 == 0 && seconds.abs() < 24 * 60 * 60;
     let minutes = if is_valid { seconds / 60 } else { 0 };
     (time.year() >= 0).then_some(WrittenTime {

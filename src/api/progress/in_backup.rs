@@ -17,11 +17,12 @@ pub struct BackupProgress {
     #[serde(skip_serializing_if = "is_default")]
     pub pending: BTreeMap<Sequence, BackupDelivery>,
     /// Redelivery counts, excluding the first delivery. A message that is listed here but is not
-    /// pending was given up.
+    /// pending has reached `max_deliver`.
     #[serde(skip_serializing_if = "is_default")]
     pub redelivered: BTreeMap<Sequence, u64>,
-    /// For a consumer with per-key ordering, its full state record in Base64. Other servers ignore
-    /// it, and the fields above make them resume at the first deferred message.
+    /// For a consumer with per-key ordering, its full state record in Base64. Servers without
+    /// per-key ordering ignore it. The fields above make them resume at the first deferred message
+    /// (one that waits for an earlier message with the same key).
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_state: String,
 }

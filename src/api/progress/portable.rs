@@ -15,7 +15,8 @@ pub struct PortableProgress {
     pub pending: BTreeMap<Sequence, PortablePending>,
     /// Messages that reached `max_deliver`.
     pub given_up: BTreeSet<Sequence>,
-    /// nats-server has no equivalent: see [`PortableProgress::without_keys`].
+    /// The state of per-key ordering. nats-server has no equivalent: see
+    /// [`PortableProgress::without_keys`].
     pub keys: SavedKeys,
 }
 
@@ -55,9 +56,9 @@ impl PortableProgress {
         }
     }
 
-    /// Converts the progress for a server that does not support deferred messages. That server
-    /// resumes at the first deferred message, so it skips nothing, but redelivers the later
-    /// messages.
+    /// Converts the progress for a server that does not support deferred messages (those that wait
+    /// for an earlier message with the same key). That server resumes at the first deferred
+    /// message, so it skips nothing, but redelivers the later messages.
     #[must_use]
     pub fn without_keys(&self) -> PortableProgress {
         let mut plain = self.clone();
@@ -76,6 +77,7 @@ impl PortableProgress {
     pub fn fit(&mut self, config: &ConsumerConfig, last: Sequence) {
         let delivered = &mut self.delivered;
         let floor = &mut self.floor;
+        // A start sequence beyond the stream's end is a valid position.
         let end = last.max(config.opt_start_seq.saturating_sub(1));
         delivered.stream_sequence = delivered.stream_sequence.min(end);
         floor.stream_sequence = floor.stream_sequence.min(delivered.stream_sequence);
@@ -94,8 +96,8 @@ impl PortableProgress {
         self.given_up.retain(|sequence| seen.contains(sequence));
     }
 
-    /// Encodes the progress as a full state record. It must already [fit](Self::fit). `now_seconds`
-    /// is the wall-clock time.
+    /// Encodes the progress as a full state record. It must already have passed through
+    /// `clamp_to_stream`. `now_seconds` is the wall-clock time.
     pub fn to_state(&self, config: &ConsumerConfig, now_seconds: u64) -> Vec<u8> {
         let marks = Marks {
             next: self.delivered.stream_sequence + 1,

@@ -46,6 +46,7 @@ impl SequenceSet {
     pub fn insert_range(&mut self, first: Sequence, last: Sequence) {
         let mut first = first;
         let mut last = last;
+        // Absorb every range that overlaps or touches the new one.
         while let Some((start, end)) = self.last_range_up_to(last + 1)
             && end + 1 >= first
         {
@@ -65,6 +66,7 @@ impl SequenceSet {
         }
         ranges.extend(self.ranges());
         ranges.sort_unstable();
+        // Merge the ranges that overlap or touch.
         ranges.dedup_by(|next, kept| {
             let is_joined = next.0 <= kept.1 + 1;
             if is_joined {
@@ -76,7 +78,7 @@ impl SequenceSet {
         self.ranges = std::mem::take(ranges).into_iter().collect();
     }
 
-    /// Returns whether the sequence was in the set.
+    /// Removes a sequence. Returns whether it was in the set.
     pub fn remove(&mut self, sequence: Sequence) -> bool {
         let before = self.len;
         self.remove_range(sequence, sequence);

@@ -15,8 +15,9 @@
 //! * zigzag-encoded difference from the previous delivery
 //! ```
 //!
-//! Records come from files, so the reader does not trust a count or length until it has read the
-//! data that it announces.
+//! "Given up" messages have reached `max_deliver`. With per-key ordering, a message is *deferred*
+//! while it waits for an earlier message with the same key. Records come from files, so the reader
+//! does not trust a count or length until it has read the data that it announces.
 
 use super::ranges::SequenceSet;
 use std::collections::BTreeMap;
@@ -104,6 +105,7 @@ pub enum SavedWait {
 }
 
 impl SavedWait {
+    /// The lowest bit selects the variant, and the other bits hold the time.
     fn of(number: u64) -> SavedWait {
         match number & 1 {
             0 => SavedWait::Since(number >> 1),
@@ -144,7 +146,8 @@ impl std::error::Error for Malformed {}
 /// The record version of ordinary consumers. Version 1 lacks the timers.
 const VERSION: u64 = 2;
 /// The record version of consumers with per-key ordering. Earlier releases cannot read it, and take
-/// such a consumer offline. Otherwise they would treat its deferred messages as acknowledged.
+/// such a consumer offline. That is intended: they would otherwise treat its deferred messages as
+/// acknowledged.
 const VERSION_WITH_KEYS: u64 = 3;
 
 impl ConsumerState {
@@ -158,8 +161,8 @@ impl ConsumerState {
         Ok(state)
     }
 
-    /// Returns the number of messages left to deliver, if it follows from the log's state alone and
-    /// no ack is pending.
+    /// Returns the number of messages left to deliver. Returns `None` if an ack is pending, or if
+    /// the number cannot be derived from `log` without reading messages.
     pub fn left_in(&self, log: &LogState, has_filter: bool) -> Option<u64> {
         let next = self.marks.next.max(log.first);
         let sequences = (log.last + 1).saturating_sub(next);
@@ -174,7 +177,7 @@ impl ConsumerState {
     }
 
     /// Whether all messages that were delivered in `earlier` are now below the ack floor. Always
-    /// `false` with per-key ordering, because a lost record may also have deferred messages.
+    /// `false` with per-key ordering, because `earlier` may also have had deferred messages.
     pub fn has_settled(&self, earlier: &ConsumerState) -> bool {
         self.keys.is_none()
             && self.marks.floor.stream_sequence >= earlier.marks.delivered.stream_sequence
@@ -283,6 +286,7 @@ pub fn write(
     record.ranges(&changes.settled);
     record.ranges(&changes.given_up);
     record.number(deliveries as u64);
+    // The previous delivery's sequence, consumer sequence and encoded wait.
     let mut before = (0, 0, 0);
     each(&mut |sequence, delivered| {
         record.difference(before.0, sequence);

@@ -1,9 +1,9 @@
 //! The admission table: one row for each request that the server handles. *Control path.*
 //!
-//! The entry points read their checks and queue limits from it. Each of them maps its own requests
-//! to a [`Request`] with an exhaustive `match`, so a new request does not compile without a row.
-//! `docs/reference/requests.md`, `tests/logins/admission.rs` and `scripts/soak/access-rig` are
-//! derived from the table.
+//! The entry points (the components that receive requests) read their checks and queue limits from
+//! the table. Each entry point maps its own requests to a [`Request`] with an exhaustive `match`,
+//! so a new request does not compile without a row. `docs/reference/requests.md`,
+//! `tests/logins/admission.rs` and `scripts/soak/access-rig` are derived from the table.
 
 use super::{Call, Kind};
 use trunkline_base::fair_queue::QueueLimit;
@@ -28,7 +28,7 @@ pub enum Senders {
     Users(&'static [Right]),
     /// Users of the account that have no grants, because the effects cannot be checked.
     UsersWithoutGrants,
-    /// The system account, and every other account about itself.
+    /// The system account. Any other account may send the request too, but only about itself.
     AnyAccount,
     /// The system account, and the accounts to which the operator has exported the subject.
     System,
@@ -41,8 +41,9 @@ pub enum Senders {
 pub enum Reply {
     Required,
     Optional,
-    /// Optional only for a client of this server. Replies have no reply subject, and servers up to
-    /// 0.6 send theirs to any subject.
+    /// Optional for a client of this server, and otherwise required. Servers up to 0.6 send their
+    /// responses to any subject that a requester names, and a response has no reply subject, so
+    /// this keeps it from being executed as a request.
     OptionalIfLocal,
 }
 
@@ -60,7 +61,8 @@ pub enum Queue {
     Meta,
     /// In [`OPERATOR_QUEUE`] or [`TENANT_QUEUE`].
     Services,
-    /// A second pair of the same queues, because one flush serves all waiting requests.
+    /// A second pair of queues with the same limits as `Services`, because one flush serves all
+    /// waiting requests.
     Flushes,
 }
 
@@ -71,7 +73,7 @@ pub enum Budget {
     Response,
     /// `max_asset_memory`, which no single account can exhaust.
     Assets,
-    /// The table of silences, which no single account can exhaust.
+    /// The table of alert silences, which no single account can exhaust.
     Silences,
 }
 
@@ -92,7 +94,8 @@ pub const META_QUEUE: QueueLimit = QueueLimit {
     per_account: 32 << 20,
     total: 64 << 20,
 };
-/// Limits the system account's requests to `$SYS`. It holds more than 100,000 small ones.
+/// Limits the system account's requests to `$SYS`. The queue holds more than 100,000 small
+/// requests.
 pub const OPERATOR_QUEUE: QueueLimit = QueueLimit {
     per_account: 32 << 20,
     total: usize::MAX,
@@ -232,8 +235,8 @@ impl Rule {
 }
 
 impl Senders {
-    /// Returns the rights of which a user with grants needs one. Empty if the request names no
-    /// stream.
+    /// Returns the rights that allow the request. A user with grants needs any one of them. Empty
+    /// if the request names no stream.
     pub fn rights(self) -> &'static [Right] {
         match self {
             Senders::Users(rights) => rights,

@@ -88,7 +88,7 @@ pub struct ConsumerInfo {
     pub priority_groups: Vec<PriorityGroup>,
     #[serde(rename = "trunkline", skip_serializing_if = "Option::is_none")]
     pub status: Option<Box<ConsumerStatus>>,
-    /// For the monitor.
+    /// For the monitor: why the consumer makes no progress, if it is stalled.
     #[serde(skip)]
     pub stall: Option<Stall>,
     /// For the monitor: the message that holds back the ack floor.
@@ -107,7 +107,7 @@ pub struct ConsumerInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stall {
     Paused,
-    /// The consumer's owner has lost the named grant.
+    /// The user that owns the consumer has lost the named grant.
     Forbidden(Box<str>),
     /// No client is pulling, or subscribed to the deliver subject.
     NoClient,
@@ -152,7 +152,7 @@ pub struct KeyOrder {
 #[derive(Clone, Debug, Serialize)]
 pub struct LongestBlocked {
     pub key: String,
-    /// The message in flight.
+    /// The sequence of the key's message in flight, which blocks the later ones.
     pub stream_seq: u64,
     pub deliveries: u32,
     pub since: Time,

@@ -2,7 +2,7 @@
 //! that is not open yet. *Hot path* of a migration.
 //!
 //! The request starts a session and ends the previous one. Its response names the subject for
-//! chunks. Each chunk is itself a request, which is answered once the chunk is durable.
+//! chunks. Each chunk is itself a request, whose response is sent once the chunk is durable.
 //!
 //! ```text
 //! chunk:   number u64, from 0 | the next bytes of the records
@@ -44,8 +44,8 @@ pub enum FillRecord<'a> {
 pub enum FillOrder {
     /// Removes all consumers except the named ones.
     KeepConsumers(BTreeSet<String>),
-    /// Adds or replaces a consumer. A later message removes all consumers, because it makes their
-    /// state stale.
+    /// Adds or replaces a consumer. If a message record follows, all consumers are removed, because
+    /// the message makes their state stale.
     Consumer {
         config: Box<ConsumerConfig>,
         created: Time,
@@ -81,7 +81,7 @@ pub struct FillShown {
     pub found: Option<FoundMessages>,
 }
 
-/// The result of a [`FillOrder::Find`], which may cover only the start of the range.
+/// The result of a `Find` command, which may cover only the start of the range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundMessages {
     /// The first and the last sequence of each range.

@@ -53,7 +53,7 @@ pub enum Kind {
     MessageDelete,
     /// The body selects the message.
     DirectGet,
-    /// Gets the last message of the subject that ends the request's subject.
+    /// Gets the last message on a subject, which is appended to the request's subject.
     DirectGetLast,
     ConsumerCreate,
     /// The legacy request for creating a durable consumer.
@@ -79,7 +79,8 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handler {
     Catalog,
-    /// The stream's host. If the stream has none, the catalog reports that.
+    /// The host (the part of JetStream that runs streams on one shard) of the named stream. If no
+    /// host has the stream, the catalog responds with the error.
     Host,
 }
 
@@ -230,6 +231,7 @@ impl<'a> Call<'a> {
                 rest = after;
             }
             let is_open = pattern.ends_with('>');
+            // Tokens must remain if the pattern ends in `>`, and none may remain otherwise.
             (rest.is_empty() != is_open).then_some(())?;
             Some(Call {
                 kind: *kind,
@@ -265,7 +267,8 @@ impl<'a> Call<'a> {
         self.answer.ends_with("leader_stepdown_response")
     }
 
-    /// Whether this asks a cluster to adopt a stream that it has left out. Specific to Trunkline.
+    /// Whether this asks a cluster to adopt a stream that exists on one of its servers, but is not
+    /// part of the cluster. Specific to Trunkline.
     pub fn is_adoption(&self) -> bool {
         self.answer.ends_with("stream_adopt_response")
     }
@@ -322,8 +325,8 @@ fn after_api_prefix(subject: &[u8]) -> Option<&[u8]> {
     rest.strip_prefix(b"API.").or_else(with_domain)
 }
 
-/// Serializes a response of type `kind`. An error response also contains the default values of
-/// those fields of `T` that nats-server does not omit.
+/// Serializes a response of type `response_type`. As in nats-server, an error response also
+/// contains the fields of `T`, with their default values, unless they are omitted when empty.
 pub fn answer<T: Serialize + Default>(kind: &'static str, result: Result<T, ApiError>) -> Vec<u8> {
     match result {
         Ok(content) => write(kind, None, content),
@@ -331,7 +334,7 @@ pub fn answer<T: Serialize + Default>(kind: &'static str, result: Result<T, ApiE
     }
 }
 
-/// Like `answer`, but an error may come with non-default content.
+/// Like `serialize_response`, but an error may come with non-default content.
 pub fn write<T: Serialize>(kind: &'static str, error: Option<ApiError>, content: T) -> Vec<u8> {
     json::write(&Answer {
         kind,

@@ -1,8 +1,9 @@
 //! The status of the Trunkline-specific settings of a stream or consumer. *Control path.*
 //!
 //! An info response includes it under `trunkline` if the request has `"trunkline": true`. Add new
-//! status fields only here. Programs also read the `_nats.trunkline.` metadata keys and two fields
-//! of a consumer's info, which responses include unless the server has `strict_compatibility`.
+//! status fields only here. Some applications also read the `_nats.trunkline.` metadata keys, and
+//! `num_deferred` and `order_by` in a consumer's info. Responses include those unless the server
+//! has `strict_compatibility`.
 
 use super::{ConsumerInfo, KeyOrder, StreamInfo};
 use crate::config::{ArchivedPeriod, remove_status};
@@ -20,7 +21,7 @@ pub struct StreamStatus {
     /// The effective durability. `None` for a memory stream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durability: Option<&'static str>,
-    /// Whether all of the stream's servers honour the setting.
+    /// Whether consistent reads are enabled, and all of the stream's servers honour the setting.
     pub consistent_reads: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived: Option<ArchivedPeriod>,

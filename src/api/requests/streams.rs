@@ -104,7 +104,7 @@ pub struct StreamList {
 /// The response to `STREAM.INFO`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Info {
-    /// Pages through the subjects.
+    /// The page of the subject list that this response contains.
     #[serde(flatten)]
     pub page: Page,
     #[serde(flatten)]
@@ -158,7 +158,8 @@ pub struct SourceInfo {
     pub name: String,
     #[serde(skip_serializing_if = "is_default")]
     pub external: Option<External>,
-    /// The number of messages remaining in the origin, as of its last delivery.
+    /// The number of messages remaining in the origin (the upstream stream), as of its last
+    /// delivery.
     pub lag: u64,
     /// For a source, the last origin sequence that it has processed.
     #[serde(rename = "seq", skip_serializing_if = "is_default")]
@@ -200,7 +201,7 @@ pub struct Cluster {
     pub leader: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader_since: Option<Time>,
-    /// Whether the group's frames travel in the system account.
+    /// Whether the Raft group's messages travel in the system account.
     #[serde(skip_serializing_if = "is_default")]
     pub system_account: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -325,7 +326,7 @@ pub struct StreamState {
 /// The messages that a stream has lost (nats-server `LostStreamData`).
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Lost {
-    /// The first sequences of each loss. The server's log lists all of them.
+    /// The first few sequences of each loss. The server's log file lists all of them.
     pub msgs: Vec<u64>,
     pub bytes: u64,
 }
@@ -413,7 +414,8 @@ pub struct Tier {
 }
 
 impl AccountStats {
-    /// Also reports `whole` as a tier if its limits are tiered.
+    /// Creates an account's statistics. If the limits in `total` are tiered, `total` is also
+    /// reported as a tier.
     pub fn new(mut whole: Tier, domain: String, api: ApiCounts) -> AccountStats {
         let mut tiers = BTreeMap::new();
         if whole.limits.is_tier {

@@ -21,7 +21,7 @@ pub struct Cron {
 struct Field {
     /// Bit `n` is set if the field matches the value `n`.
     values: u64,
-    /// Whether the field contains a `*`.
+    /// Whether the field contains a `*` or `?` with a step of 1.
     is_any: bool,
 }
 
@@ -138,7 +138,8 @@ impl Field {
             let values = (from..=to).step_by(step as usize);
             field.values |= values.fold(0, |all, value| all | 1 << value);
         }
-        // An empty field would make the search for the next time step through every second.
+        // Reject an empty field, which would make the search for the next time step through every
+        // second.
         (field.values > 0).then_some(field)
     }
 }

@@ -55,8 +55,9 @@ impl Schedule {
         !matches!(self, Schedule::At(_))
     }
 
-    /// Returns the first occurrence at or after `now`, for a schedule that was stored at `stored`.
-    /// A periodic schedule keeps its phase, or frequent restarts could postpone it forever.
+    /// Returns the first occurrence at or after `now`, for a schedule that was stored at
+    /// `stored_at`. A periodic schedule counts its periods from `stored_at`, because frequent
+    /// restarts could otherwise postpone it forever.
     pub fn first(&self, stored: u64, now: u64) -> Option<u64> {
         let period = match self {
             Schedule::At(time) => return Some(*time),

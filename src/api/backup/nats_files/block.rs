@@ -116,8 +116,9 @@ impl<'a> Records<'a> {
     /// Skips from a corrupt record to the next intact one. Returns the number of bytes skipped, or
     /// `None` if there is no such record.
     ///
-    /// The length fields are followed first, and trusted if they lead to an intact record or to the
-    /// end, because a payload may itself look like records. Otherwise every byte offset is tried.
+    /// A payload may itself look like records, so the chain of length fields is tried first. It is
+    /// trusted if it leads to an intact record or to the end of the block. Otherwise every byte
+    /// offset is tried.
     pub fn skip_damage(&mut self) -> Option<usize> {
         let rest = self.rest;
         let behind = |at: &usize| first(&rest[*at..]).map(|record| at + record.len());
@@ -175,6 +176,7 @@ fn read<'a>(record: &'a [u8], checksum: &Checksum) -> Option<Record<'a>> {
     } else {
         0
     };
+    // Bytes 4..20 are the sequence and the time. The length fields are not checksummed.
     if checksum.of(&[&record[4..20], subject, rest]) != *expected {
         return None;
     }

@@ -1,7 +1,7 @@
 //! Parses nats-server's `msgs/index.db`, versions 1 to 4.
 //!
-//! The index records which messages in the blocks are live. Removals by limits leave no other
-//! trace. It is only valid if no block was written after it.
+//! The index records which messages in the blocks are live. It is the only record of messages that
+//! were removed by limits. The index is valid only if no block was written after it.
 
 use super::{CHECKSUM_BYTES, Checksum, take_array, take_signed, unsigned_time};
 use std::collections::BTreeMap;
@@ -58,9 +58,12 @@ impl Index {
         let first_time = take_signed(rest)?;
         let last = take_sequence(rest)?;
         let last_time = unsigned_time(take_signed(rest)?);
+        // Skip the per-subject entries: the subject, its message count, and its first and last
+        // block.
         for _ in 0..rest.number()? {
             if !rest.string()?.is_empty() {
                 let [total, _first_block] = rest.numbers()?;
+                // Before version 4, a subject with only one message has no last block.
                 if total > 1 || version >= 4 {
                     rest.number()?;
                 }
@@ -102,7 +105,8 @@ impl IndexedBlock {
         let last = take_sequence(rest)?;
         let last_time = take_signed(rest)?;
         let deleted = rest.number()?;
-        // Skip the counts of TTLs and schedules.
+        // Skip the count of TTLs (from version 2 on) and the count of schedules (from version 3
+        // on).
         for _ in 1..version.min(3) {
             rest.number()?;
         }
@@ -146,6 +150,7 @@ fn take_set(rest: &mut &[u8]) -> Option<BTreeMap<Sequence, Box<[u8]>>> {
     for _ in 0..u32::from_le_bytes(nodes) {
         let base = u64::from_le_bytes(take_array(rest)?);
         set.insert(base, rest.split_off(..bytes)?.into());
+        // Skip the node's height.
         take_array::<2>(rest)?;
     }
     Some(set)

@@ -76,6 +76,7 @@ pub fn read_consumer(
     }
     name.clone_into(&mut config.name);
     if config.num_replicas > 1 {
+        // 0 means as many replicas as the stream.
         config.num_replicas = 0;
     }
     new_consumer(config, created, stream)
@@ -93,6 +94,7 @@ pub fn new_consumer(
         max_ack_pending: 0,
         max_request_batch: 0,
     };
+    // `false`: not pedantic.
     consumer::fill_in(&mut config, &around, false).map_err(refusal)?;
     consumer::check(&config, &around).map_err(refusal)?;
     Ok(PortableConsumer {

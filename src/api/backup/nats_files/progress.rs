@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The first list holds the pending messages, and the second the redelivered ones. A message that
-//! is only in the second list was given up. Differences use wrapping arithmetic.
+//! is only in the second list has used up its deliveries (`given_up`). Differences use wrapping
+//! arithmetic.
 
 use super::{put_signed, take_signed, unsigned_time};
 use crate::progress::{PortablePending, PortableProgress, SequencePair};
@@ -79,7 +80,7 @@ pub fn write(progress: &PortableProgress, max_deliver: i64) -> Vec<u8> {
         .iter()
         .filter(|(_, one)| one.deliveries > 1);
     let again = again.map(|(sequence, one)| (*sequence, u64::from(one.deliveries - 1)));
-    // nats-server ignores a count of 0.
+    // The count is at least 1, because nats-server ignores a count of 0.
     let most = (max_deliver.max(2) - 1).cast_unsigned();
     let again = again.chain(progress.given_up.iter().map(|sequence| (*sequence, most)));
     out.number(again.clone().count() as u64);
