@@ -44,13 +44,16 @@ pub enum Error {
     Unavailable(String),
     /// The named object does not exist.
     Missing(String),
+    /// The named object exists, but its content is invalid.
     Damaged(String),
     /// The bucket is reachable but rejects reads of an object. Holds the name and the reason.
     Refused(String, String),
+    /// The stream that is being archived could not supply its data.
     Stream(TapError),
 }
 
 impl Error {
+    /// Whether the error concerns a single object, rather than the whole bucket or a stream.
     pub fn is_of_object(&self) -> bool {
         matches!(
             self,

@@ -1,8 +1,9 @@
 //! Claims detect a *fork*: two copies of one store that have both written to its archive.
 //!
-//! A store numbers its claims. It persists each claim before uploading it, and uploads it before
-//! making the next. Its claims in the bucket therefore form a sequence without gaps or duplicates.
-//! Starting a copy of the store, or rolling back its volume, breaks that sequence.
+//! A claim is an empty object whose name holds a store's id and a counter. A store persists each
+//! claim before uploading it, and uploads it before making the next. Its claims in the bucket
+//! therefore form a sequence without gaps or duplicates. Starting a copy of the store, or rolling
+//! back its volume, breaks that sequence.
 
 use crate::bucket::Error;
 use crate::deployment::Deployment;
@@ -14,6 +15,7 @@ use std::collections::BTreeSet;
 pub struct Claim {
     /// The store's random id. For a standalone server, this is also the deployment id.
     pub store: u64,
+    /// The claim's number in the store's sequence of claims.
     pub count: u64,
     pub time: u64,
     pub writer: u64,
@@ -41,6 +43,7 @@ impl Claim {
         host: &dyn Host,
         writer: u64,
     ) -> Result<Claim, Error> {
+        // Upload the last claim again, since it may have been persisted but never uploaded.
         let last = Claim::saved(host, writer)?;
         deployment.put_name(&last.path())?;
         let next = last.save_next(host, writer)?;
@@ -82,8 +85,9 @@ pub fn forked_stores(claims: &BTreeSet<Claim>) -> BTreeSet<u64> {
     breaks.map(|(one, _)| one.store).collect()
 }
 
-/// Ends a fork, and permanently records the discarded writers of `deployment`. Each running server
-/// then finds its claim missing, and compares its streams with the archive again.
+/// Ends a fork, and permanently records the discarded writers of `deployment` (the server runs
+/// whose restore points are ignored). Deletes all claims. Each running server then finds its claim
+/// missing, and compares its streams with the archive again.
 pub fn resolve(deployment: &Deployment) -> Result<(), Error> {
     for writer in &deployment.discarded {
         deployment.put_name(&format!("{DISCARDED}{writer:016x}"))?;

@@ -1,19 +1,23 @@
-//! Garbage collection: deletes the objects that no point within the history needs.
+//! Garbage collection: deletes the objects that no restore point within the history (the retention
+//! period) needs.
 //!
 //! A stream's *base* is its newest manifest that is older than the history. Every later manifest,
 //! even one not yet written, descends from a manifest of the base's generation. A segment of an
 //! earlier generation is therefore garbage unless a manifest of the base's generation lists it.
 //!
 //! No uploader writes manifests for a stream that is no longer in the deployment. The collector
-//! closes its last manifest, which would otherwise pin the bundles of its window forever.
+//! therefore closes that stream's last manifest. An open manifest would forever pin its window: the
+//! range of bundles that may hold its deltas.
 //!
 //! The last point before a [loss](crate::losses) is kept beyond the history, along with the
-//! checkpoints of that time. After a setback, all points of the stream are kept.
+//! checkpoints of that time. After a setback (a rollback of the stream's files), all points of the
+//! stream are kept.
 //!
 //! Invariants:
 //!
 //! - An object is old only if both the server's clock and the bucket's clock agree.
-//! - Nothing is deleted during a fork, or from a stream whose base is unreadable.
+//! - Nothing is deleted during a fork (two copies of one store writing to the archive), or from a
+//!   stream whose base is unreadable.
 //! - A collection may be interrupted at any step, and may run concurrently with another.
 
 use crate::bucket::Error;
@@ -66,6 +70,7 @@ pub(crate) fn collect(
 ) -> Result<Collection, Error> {
     let claims = deployment.dated(CLAIMS, Claim::parse)?;
     let is_forked = !forked_stores(&claims.iter().map(|it| it.0).collect()).is_empty();
+    // Collect nothing during a fork, or if this server's claim is gone.
     let Some((_, uploaded)) = claims.iter().find(|it| it.0 == own).filter(|_| !is_forked) else {
         return Ok(Collection::default());
     };
@@ -136,7 +141,8 @@ impl Collector<'_> {
         let Some(newest) = newest.filter(|_| manifests.len() > 1) else {
             return Ok(Some(BTreeSet::new()));
         };
-        // A loss appears in a manifest within six hours, which is shorter than any history.
+        // The deltas need not be read: a loss appears in a manifest within six hours, which is
+        // shorter than any history.
         let mut reader = Reader::selective(self.deployment, Box::new(Cursor::new(Vec::new())));
         let point = tolerate(self.deployment.manifest(newest), &mut reader.faults)?;
         let mut found: Vec<ArchivedLoss> = Vec::new();
@@ -155,7 +161,8 @@ impl Collector<'_> {
         let is_known = reader.faults.is_empty();
         self.report.faults.append(&mut reader.faults);
         let mut pinned: BTreeSet<_> = found.into_iter().flat_map(|it| it.manifests).collect();
-        // The search for a loss starts at the newest manifest, even for a deleted stream.
+        // Pin the newest manifest too, even for a deleted stream, because the search for a loss
+        // starts there.
         pinned.extend((!pinned.is_empty()).then_some(*newest));
         Ok(is_known.then_some(pinned))
     }
@@ -178,8 +185,9 @@ impl Collector<'_> {
         Ok(!open.is_empty())
     }
 
-    /// Reports objects missing from the newest manifest, and whether its stream is gone without an
-    /// end manifest.
+    /// Checks a stream's newest manifest, and reports any segments that it lists but the bucket
+    /// lacks. If the stream is gone without an end marker, also reports it as absent, and closes
+    /// the manifest once that is older than the history.
     fn check_newest(&mut self, objects: &StreamObjects, exists: bool) -> Result<(), Error> {
         let mut all = objects.manifests.iter();
         let newest = all.rfind(|it| self.counts(&it.0));
@@ -229,8 +237,8 @@ impl Collector<'_> {
         Ok(())
     }
 
-    /// Deletes a store's old checkpoints. The last one before the history is kept with its base,
-    /// unless the store has written no later one.
+    /// Deletes a store's old checkpoints. The last checkpoint before the history is kept, along
+    /// with its base. The exception is another store that has written no later checkpoint.
     fn collect_checkpoints(&mut self, store: u64) -> Result<(), Error> {
         let parse = |it: &str| CheckpointName::parse(store, it);
         let all = self.deployment.dated(&checkpoints_of(store), parse)?;

@@ -24,7 +24,8 @@ pub struct Deployment {
     bucket: Arc<dyn Bucket>,
     pub id: u64,
     pub(crate) key: MasterKey,
-    /// The writers whose points are ignored.
+    /// The writers (server runs) whose restore points are ignored, because an operator discarded
+    /// them to resolve a fork.
     pub discarded: BTreeSet<u64>,
     /// Maximum number of concurrent downloads.
     pub downloads: usize,
@@ -86,6 +87,7 @@ impl Deployment {
         let known = own.names(KEYS, names::number)?;
         let configured = own.key.id();
         if !known.is_empty() && !known.contains(&configured) {
+            // Key id 0 means no encryption.
             return Err(Error::Unavailable(match (known.contains(&0), configured) {
                 (true, _) => "the archive is not encrypted, and a key is configured. A new key needs a new prefix",
                 (_, 0) => "the archive is encrypted, and no key is configured",
@@ -186,6 +188,8 @@ impl Deployment {
         enough: usize,
         parse: impl Fn(&str) -> Option<(N, u64)>,
     ) -> Result<Vec<N>, Error> {
+        // Any number of the newest objects may belong to discarded writers, so list everything in
+        // that case.
         let enough = if self.discarded.is_empty() {
             enough
         } else {
@@ -323,6 +327,8 @@ impl Deployment {
                 .try_for_each(|(index, item)| take(index, fetch(item)));
         }
         std::thread::scope(|scope| {
+            // The items are dealt to the threads round-robin, so reading the channels in turn
+            // yields the results in order.
             let start = |first: usize| {
                 let (sender, results) = mpsc::sync_channel(0);
                 let mut own = items[first..].iter().step_by(threads);

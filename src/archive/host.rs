@@ -6,7 +6,8 @@ use trunkline_base::clock::Now;
 use trunkline_log::tap::{Catalog, Chunk, TapError, TapRequest, TappedStream};
 
 pub trait Host {
-    /// Sends a request to the stream with this number, and blocks until its shard responds.
+    /// Sends a request to the tap (the feed of changes for the archive) of the stream with this
+    /// number, and blocks until its shard responds.
     fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapError>;
 
     /// Sleeps briefly before a request is retried.
@@ -19,7 +20,8 @@ pub trait Host {
 
     fn random(&self) -> u64;
 
-    /// Returns the text last passed to [`Host::save_claim`], even across restarts.
+    /// Returns the text last passed to [`Host::save_claim`], even across restarts. A claim detects
+    /// when two copies of one store write to the archive.
     fn saved_claim(&self) -> Result<Option<String>, Error>;
 
     fn save_claim(&self, claim: &str) -> Result<(), Error>;
@@ -55,6 +57,7 @@ impl Settings {
     /// `memory` bytes.
     pub fn within(memory: u64, interval: Duration, history: Duration) -> Settings {
         let memory = usize::try_from(memory).unwrap_or(usize::MAX);
+        // One upload per 8 MiB of memory.
         let uploads = (memory >> 23).clamp(2, 8);
         let object_bytes = (memory / (2 * (uploads + 2))).clamp(256 << 10, 16 << 20);
         Settings {
@@ -73,12 +76,13 @@ impl Settings {
         u64::try_from(self.interval.as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Maximum bytes that a shard copies in one turn.
+    /// Maximum bytes that a shard copies in one pass of its event loop.
     pub(crate) fn chunk_bytes(&self) -> usize {
         (self.object_bytes / 4).min(256 << 10)
     }
 
-    /// Maximum message bytes stored inline in a manifest. More become a segment.
+    /// Maximum message bytes stored inline in a manifest. Beyond that, the messages are uploaded as
+    /// a segment.
     pub(crate) fn tail_bytes(&self) -> usize {
         (self.object_bytes / 4).min(1 << 20)
     }

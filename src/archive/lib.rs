@@ -1,8 +1,9 @@
 //! Continuous archiving of streams to an S3 bucket, and restoring from it. *Control path*, on
 //! threads separate from the shards.
 //!
-//! The crate does no I/O itself. It calls a [`Bucket`] and a [`Host`], which may block, so the
-//! simulator runs the same code. `docs/internals/archive-format.md` describes the objects.
+//! The crate does no I/O itself. It calls a [`Bucket`] and a [`Host`] (the server), both of which
+//! may block. The simulator can therefore run the same code. `docs/internals/archive-format.md`
+//! describes the objects.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -1,8 +1,9 @@
 //! Finds messages that a stream has lost but an earlier restore point still has.
 //!
 //! A stream keeps running after it loses messages, and its later restore points lack them. Each
-//! point contains the stream's list of losses, so the point before a loss is the last one that does
-//! not list it. Nothing else is stored, so this also works on archives written by earlier releases.
+//! point contains the stream's list of losses, so the point before a loss is the last point that
+//! does not list that loss. Nothing else is stored, so this also works on archives written by
+//! earlier releases.
 //!
 //! ```text
 //! manifest 7 ── delta ── delta    (the server is replaced)    manifest 8 ── delta
@@ -10,8 +11,8 @@
 //!               has messages 1 to 1,000              is empty, and lists the loss
 //! ```
 //!
-//! A stream that loses everything also loses its list, so the search recurses into each point that
-//! it finds.
+//! A stream that loses everything also loses its list of losses, so the search recurses into each
+//! point that it finds.
 //!
 //! A stream whose files were replaced with an older copy lists no loss. The archiver detects that
 //! its last sequence has decreased, and records a [`Setback`] in its checkpoints.
@@ -37,7 +38,8 @@ pub struct ArchivedLoss {
     /// The time of the last restore point before the loss.
     pub before: u64,
     pub messages: u64,
-    /// The manifests needed to find that point: its own, and those preceding later losses.
+    /// The manifests needed to find that point: the point's own manifest, and the manifest before
+    /// each later loss.
     pub manifests: Vec<ManifestName>,
 }
 
@@ -77,7 +79,8 @@ pub(crate) fn of_setbacks(
             Some(name) => reader.point(&[*name], name.time)?,
             None => None,
         };
-        // A mirror that starts over either copies the same messages again or lists a loss.
+        // A mirror that starts over either copies the same messages again or lists a loss, so its
+        // setback is not reported here.
         let is_recopying = after.is_some_and(|it| it.states.contains_key(RECOPY_STATE));
         let messages = before.inventory.alive.range_cardinality(setback.first..);
         if messages > 0 && !is_recopying {
@@ -166,7 +169,8 @@ impl Search<'_, '_> {
 
     fn count_lost(&self, before: &Point, loss: &Loss) -> u64 {
         let mut lost = &before.inventory.alive - &self.latest.inventory.erased;
-        // After a fork, the same sequences refer to different messages.
+        // Messages that the stream still has are not lost. The exception is a fork, after which the
+        // same sequences refer to different messages.
         if loss.cause != LossCause::Fork {
             lost -= &self.latest.inventory.alive;
         }
@@ -185,7 +189,8 @@ impl Search<'_, '_> {
             let id = id_of(name.stream, loss);
             let mut time = None;
             self.reader.each_point(name, u64::MAX, &mut |point| {
-                // A mirror lists a loss only once it discovers that its origin lacks the messages.
+                // A mirror lists a loss only once it discovers that the mirrored stream lacks the
+                // messages.
                 let is_recopying = point.states.contains_key(RECOPY_STATE)
                     && point.next <= *loss.sequences.start();
                 if !is_recopying && !ids_in(name.stream, point).contains(&id) {
@@ -206,7 +211,7 @@ impl Search<'_, '_> {
         loss: &Loss,
     ) -> Result<usize, Error> {
         let mut range = 0..manifests.len();
-        // Probe the first manifest first, since most losses are older than the history.
+        // Start the search at the oldest manifest, since most losses are older than the history.
         let mut middle = 0;
         while !range.is_empty() {
             let name = &manifests[middle];

@@ -1,11 +1,12 @@
 //! Compares the bucket with its checkpoints, to determine which streams should exist at a given
-//! time and up to when each is completely archived. Every status report about the archive comes
-//! from here.
+//! time and up to when each is completely archived. A checkpoint is one server's record of what the
+//! bucket should contain. Every status report about the archive comes from here.
 //!
 //! Invariants:
 //!
-//! - A stream counts as complete beyond the time of its point only if a checkpoint confirms that it
-//!   still matched that exact point. Losing a checkpoint can therefore only make the time earlier.
+//! - A stream counts as complete beyond the time of its restore point only if a checkpoint confirms
+//!   that it still matched that exact point. Losing a checkpoint can therefore only make the time
+//!   earlier.
 //! - Points and catalogs are chosen by their logical order. Clocks are used only to measure gaps.
 
 use crate::bucket::Error;
@@ -19,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of intervals between the checkpoints of an idle server.
 pub(crate) const HEARTBEAT_INTERVALS: u32 = 6;
-/// Number of intervals, plus one second, that a change may take to reach the bucket.
+/// A change may take this many intervals, plus one second, to reach the bucket.
 const SLACK_INTERVALS: u64 = 3;
 const SECOND: u64 = 1_000_000_000;
 /// Maximum number of a store's checkpoints to try, not counting those with an unreadable base.
@@ -172,6 +173,7 @@ impl Survey {
         all.copied().collect()
     }
 
+    /// The nanoseconds that a change may take to reach the bucket.
     fn slack(&self) -> u64 {
         let interval = self.all().map(|it| it.interval).max().unwrap_or(0);
         interval
@@ -194,6 +196,7 @@ impl Survey {
         let Some(newest) = self.newest() else {
             return BTreeMap::new();
         };
+        // A server counts as running if its next checkpoint is not overdue.
         let running = || self.last_ones().filter(|it| self.due_after(it) >= newest);
         let catalog = running().map(|it| it.catalog).max();
         let latest = running().filter(|it| Some(it.catalog) == catalog);
@@ -211,8 +214,8 @@ impl Survey {
             .collect()
     }
 
-    /// Returns the expected streams that no server has confirmed in time, each with the time up to
-    /// which it is complete. Trusts the checkpoints, and reads no other object.
+    /// Returns the expected streams that no recent checkpoint confirms as current, each with the
+    /// time up to which it is complete. Trusts the checkpoints, and reads no other object.
     pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = (u64, &Record, Option<u64>)> {
         self.expected.iter().filter_map(|(&number, record)| {
             let upload = self.uploads(number).max_by_key(|it| it.whole_until);
@@ -368,7 +371,8 @@ impl Survey {
             && (!reads_points
                 || tolerate(deployment.get(&end.path()), &mut reader.faults)?.is_some())
         {
-            // A missing object of a deleted stream is not an error.
+            // A missing object of a deleted stream is not an error, so discard the problems that
+            // the following reads add.
             let faults = std::mem::take(&mut reader.faults);
             let last = &points[points.len().saturating_sub(1)..];
             let at = last
@@ -382,7 +386,8 @@ impl Survey {
                 own.name = point.inventory.stream;
             }
             reader.faults = faults;
-            // A stream that was temporarily excluded gets points again.
+            // If the stream is still expected well after its end marker, it was only temporarily
+            // excluded, and should have new points.
             let is_back = end.time.saturating_add(self.slack()) < self.newest().unwrap_or(0);
             own.standing = match record {
                 Some(record) if record.is_excluded => ArchiveStatus::Excluded,
@@ -457,7 +462,8 @@ impl Survey {
             .collect();
         let last = all.iter().rfind(|it| it.time <= self.at).copied();
         let named = self.uploads(number).map(|it| it.manifest).filter(counts);
-        // The collector has deleted all objects of a stream that ended long ago.
+        // Do this only for expected streams, because the collector has deleted all objects of a
+        // stream that ended long ago.
         let named = named.filter(|_| self.expected.contains_key(&number));
         all.extend(
             named.filter(|it| it.time <= self.at && last.is_none_or(|last| follows(it, &last))),
@@ -587,7 +593,7 @@ impl ReachablePoint {
     }
 }
 
-/// Returns whether `one` succeeds `other`. After a loss, generations restart from the newest
+/// Returns whether `manifest` succeeds `other`. After a loss, generations restart from the newest
 /// surviving manifest, so an older manifest of another writer may have a higher generation.
 fn follows(one: &ManifestName, other: &ManifestName) -> bool {
     one > other && (one.writer == other.writer || one.time > other.time)
@@ -662,6 +668,8 @@ fn first_readable<'a>(
         }
         attempts += 1;
         let result = deployment.checkpoint(name);
+        // If the error names another object, the checkpoint's base is unreadable. Skip the other
+        // checkpoints on that base.
         if let Err(Error::Missing(object) | Error::Damaged(object) | Error::Refused(object, _)) =
             &result
             && !object.ends_with(&name.path())

@@ -1,4 +1,4 @@
-//! Reads and checks every object that a retained point needs.
+//! Reads and checks every object that a retained restore point needs.
 
 use crate::bucket::Error;
 use crate::deployment::{Deployment, tolerate};
@@ -15,11 +15,14 @@ pub fn verify(
     deployment: &Deployment,
     progress: &mut dyn FnMut(usize),
 ) -> Result<BTreeSet<String>, Error> {
-    // List the bundles first, so that the later listing includes the manifests of all their deltas.
+    // List the bundles first, so that the manifests, which are listed afterwards, include the
+    // manifest of every delta in those bundles.
     let mut reader = Reader::selective(deployment, Box::new(Cursor::new(Vec::new())));
     let bundles = reader.list_bundles()?;
     let mut faults = BTreeSet::new();
     let mut generations: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
+    // Downloads each object, and reports it as damaged unless `is_intact` accepts its index and
+    // content.
     let mut check = |paths: &[String], is_sound: &mut dyn FnMut(usize, &[u8]) -> bool| {
         deployment.get_each(paths, &mut |index, content| {
             if let Some(content) = tolerate(content, &mut faults)? {
@@ -41,11 +44,13 @@ pub fn verify(
         generations.insert(stream, own.iter().map(|it| it.generation).collect());
         manifests.extend(own);
     }
+    // Called only to add the missing bundles to `reader.problems`.
     for name in &manifests {
         reader.window(name, u64::MAX)?;
     }
     let paths: Vec<String> = manifests.iter().map(ManifestName::path).collect();
-    // The collector leaves a gap in the generations after the last manifest before a loss.
+    // The collector keeps the last manifest before a loss, but deletes the ones after it. That
+    // leaves a legitimate gap in the generations.
     let mut holes = Vec::new();
     let mut previous: Option<(ManifestName, BTreeSet<u64>)> = None;
     check(&paths, &mut |index, content| {
@@ -67,7 +72,7 @@ pub fn verify(
     check(&paths, &mut |index, content| {
         encoded_messages(content).count() as u64 == counts[index]
     })?;
-    // A manifest is missing if its generation lies between two others, or if a delta refers to it.
+    // A manifest must exist if its generation lies between two others, or if a delta refers to it.
     let mut wanted = BTreeSet::new();
     for (stream, all) in generations
         .iter()

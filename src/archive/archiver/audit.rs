@@ -1,5 +1,6 @@
-//! Periodically compares a running server's record with the bucket. An audit checks that the
-//! server's own objects exist, and that every stream in the catalog is confirmed by some server.
+//! Periodically compares the bucket with a running server's record of what it has uploaded. An
+//! audit checks that the server's own objects exist, and that every stream in the catalog is
+//! confirmed (reported as archived and current) by some server's checkpoint.
 //!
 //! Invariant: on average, auditing an idle server costs about two list requests, regardless of the
 //! deployment's size. A check that costs more is skipped in the following audits.
@@ -16,7 +17,7 @@ const PAGE: usize = 1000;
 
 #[derive(Debug, Default)]
 pub(super) struct Audit {
-    /// The latest points of the streams that this server is responsible for.
+    /// The latest restore points of the streams that this server is responsible for.
     pub(super) uploads: Vec<Upload>,
     /// The server's last full checkpoint. Reset to `None` if it is unreadable.
     pub(super) base: Option<CheckpointName>,
@@ -52,6 +53,7 @@ impl Audit {
             self.base = tolerate(head, &mut BTreeSet::new())?.map(|_| base);
         }
         self.check_bundles(deployment)?;
+        // A check that needed extra list requests is skipped for that many audits.
         self.pauses.streams = match self.pauses.streams.checked_sub(1) {
             Some(fewer) => fewer,
             None => self.check_streams(deployment)? / PAGE,
@@ -84,7 +86,8 @@ impl Audit {
         Ok(())
     }
 
-    /// Returns the number of objects listed.
+    /// Checks that the manifest and segments of each upload exist. Returns the number of objects
+    /// listed.
     fn check_streams(&mut self, deployment: &Deployment) -> Result<usize, Error> {
         let all = deployment.all_stream_objects()?;
         let none = Default::default();
@@ -108,7 +111,8 @@ impl Audit {
         Ok(counts.sum())
     }
 
-    /// Returns the number of following audits that may skip this check.
+    /// Finds the streams that no server has confirmed. Returns the number of following audits that
+    /// may skip this check.
     fn check_servers(&mut self, deployment: &Deployment) -> Result<usize, Error> {
         let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
         let newest = survey.newest().unwrap_or(0);

@@ -40,13 +40,15 @@ pub struct Job {
     pub(super) deployment: Option<Arc<Deployment>>,
     pub(super) next_bundle: u64,
     pub(super) work: Work,
-    /// For a manifest, whether it was written. For a bundle, whether it contained any delta.
+    /// `Ok(false)` means that a manifest job yielded before writing its manifest, or that a bundle
+    /// had no delta to upload.
     pub(super) result: Result<bool, Error>,
 }
 
 #[derive(Debug)]
 pub(super) enum Work {
-    /// Also yields the name of the store's last checkpoint, and the last readable checkpoint.
+    /// Opens the deployment and uploads a claim. The job fills in the other two fields: the name of
+    /// the store's last checkpoint, and the last readable checkpoint.
     Open(ClaimCheck, CheckpointName, Option<Checkpoint>),
     Checkpoint(PendingCheckpoint),
     Audit(Audit),
@@ -56,14 +58,16 @@ pub(super) enum Work {
     Bundle(Bundle),
 }
 
+/// Checks the claims: the numbered objects that each store uploads in order to detect a fork, in
+/// which two copies of one store write to the same archive.
 #[derive(Debug, Default)]
 pub(super) struct ClaimCheck {
     /// The server's latest claim in the bucket. Reset to `None` if the bucket no longer has it.
     pub(super) own: Option<Claim>,
     pub(super) renews: bool,
     pub(super) is_forked: bool,
-    /// Whether the key id disappeared along with the claim. `resolve` would have kept the key id,
-    /// so the bucket was emptied.
+    /// Whether the key id disappeared along with the claim. `trunkline archive resolve` deletes
+    /// claims but keeps the key id, so a missing key id means that the bucket was emptied.
     pub(super) is_emptied: bool,
 }
 
@@ -147,8 +151,9 @@ impl ClaimCheck {
             self.is_emptied = !context.deployment.has_announced_key()?;
             return Ok(());
         };
-        // A newly started copy of the store continues the claim sequence without a conflict, until
-        // the original makes its next claim.
+        // A newly started copy of this store continues the claim sequence without a conflict. The
+        // conflict shows only when the original makes its next claim, so renew at once if this
+        // store has a later claim.
         let is_overtaken = all
             .iter()
             .any(|it| it.store == own.store && it.count > own.count);

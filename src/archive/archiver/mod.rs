@@ -1,16 +1,20 @@
-//! Schedules the archive work of one server. The scheduler itself never blocks.
+//! Schedules the archive work of one server. The scheduler itself never blocks. A stream's restore
+//! point is either a manifest, or a delta on top of one. A bundle is one object with the deltas of
+//! many streams. A claim is a numbered object that detects when two copies of one store write to
+//! the archive.
 //!
 //! To drive an [`Archiver`]:
 //!
 //! - Once per interval, pass the list of streams that the server is responsible for to
-//!   [`Archiver::follow_list`].
-//! - When the work for that list is done, [`Archiver::wants_list`] requests a second list, which
+//!   [`Archiver::start_round`].
+//! - When the work for that list is done, [`Archiver::needs_list`] requests a second list, which
 //!   shows the streams that are unchanged since their latest points. Pass it to
-//!   [`Archiver::close_round`].
+//!   [`Archiver::finish_round`].
 //! - After each call, poll [`Archiver::take_job`] for jobs. They may run concurrently.
 //! - Return each job with [`Archiver::finish`].
 //!
-//! Invariant: no data is buffered while the bucket is unreachable, because the log is the queue.
+//! Invariant: no data is buffered while the bucket is unreachable, because pending data stays in
+//! each stream's log until it is uploaded.
 
 mod audit;
 mod job;
@@ -42,8 +46,8 @@ pub use job::{Job, Setup};
 pub type Deletions = BTreeMap<u64, Vec<Sequence>>;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// Delay before the first garbage collection. By then, a copy of a store has seen the original's
-/// next claim.
+/// Delay before the first garbage collection. If this store is a copy, it will by then have seen
+/// the original's next claim, and so detected the fork.
 const FIRST_COLLECTION_AFTER: Duration = Duration::from_secs(2 * 3600);
 const COLLECTION_EVERY: Duration = Duration::from_secs(24 * 3600);
 /// Number of intervals between claim checks. Each check is followed by an audit.
@@ -70,7 +74,7 @@ pub struct Archiver {
     jobs_out: usize,
     manifests_out: usize,
     has_bundle_out: bool,
-    /// `check_at` and `collect_at` are [`Now::NEVER`] while their job is in flight.
+    /// `claim_check_at` and `collect_at` are [`Now::NEVER`] while their job is in flight.
     check_at: Now,
     collect_at: Now,
     claim_at: Now,
@@ -121,7 +125,8 @@ impl Archiver {
     pub fn follow_list(&mut self, census: StreamListing, now: Now) {
         self.apply_stream_list(census, true);
         self.streams.begin_round(self.terms(now));
-        // Delay a checkpoint for at most one round of work.
+        // The checkpoint normally waits for `finish_round`. Request it now if there is no work, or
+        // if the previous round is still open, so that it is delayed by at most one round.
         let has_work = self.has_round_work();
         if std::mem::replace(&mut self.is_round_open, has_work) || !has_work {
             self.recorder.ask_for(Due::IfNeeded);
@@ -211,7 +216,8 @@ impl Archiver {
         match (&job.work, &job.result) {
             (Work::Collect(..), _) | (_, Err(Error::Stream(_))) => {}
             (_, Err(error)) => self.note_failure(error, now),
-            // A full bucket may still serve a list request and accept a small object.
+            // A full bucket may still serve a list request and accept a small object. So while
+            // streams lag, such a success does not show that the bucket is writable.
             (_, Ok(_)) if is_probe && self.behind_since().is_some() => {}
             (_, Ok(_)) => self.note_success(),
         }
@@ -516,7 +522,7 @@ impl Archiver {
             manifests_out,
             has_bundle_out,
             recorder,
-            // The claim can disappear at any time. A bundle then waits for the next claim.
+            // The claim can disappear at any time. An unsent bundle then waits for the next claim.
             opened: _,
             // Scheduling state only.
             is_round_open: _,

@@ -1,9 +1,10 @@
 //! Tracks what the bucket should contain according to this server, and builds checkpoints from that
-//! record.
+//! record. A checkpoint is either full, or incremental on top of a full one (its base).
 //!
 //! Invariants:
 //!
-//! - A writer's first checkpoint is in the bucket before any of its points.
+//! - The first checkpoint of a writer (one run of a server) is in the bucket before any of that
+//!   writer's restore points.
 //! - An upload is recorded only after all of its objects are stored.
 
 use crate::format::checkpoints::{Checkpoint, Encoded, Record, Upload};
@@ -33,6 +34,7 @@ pub(super) struct Recorder {
     /// The records and time of this writer's last checkpoint. `None` before the first.
     stored: Option<(Encoded, Now)>,
     base: Option<Base>,
+    /// When the bucket first failed since the last stored checkpoint.
     failed_since: Option<u64>,
     due: Due,
     pub(super) is_out: bool,

@@ -1,5 +1,6 @@
 //! The streams that a server is responsible for archiving, and the queues in which they wait for
-//! their next point.
+//! their next restore point. A restore point is either a manifest or a delta, and each kind has a
+//! queue.
 //!
 //! Invariant: a stream holds its uploader unless a job has taken it, and is in at most one queue.
 
@@ -32,8 +33,9 @@ pub(super) struct Entry {
     /// Whether an object of the latest point is missing, so that the stream must be compared with
     /// the bucket again.
     is_doubted: bool,
-    /// The upload's `whole_until` as of the previous interval. A deposed leader does not notice at
-    /// once, so only this older time can be trusted after the stream has left the server.
+    /// The upload's `current_until` as of the previous interval. A deposed leader does not notice
+    /// at once that it was deposed, so only this older time can be trusted after the stream has
+    /// left the server.
     surely_until: u64,
 }
 
@@ -120,7 +122,8 @@ impl Streams {
         }
     }
 
-    /// Records which streams were unchanged since their latest point when they were listed.
+    /// Copies each stream's latest upload into the checkpoint's record. If the stream was still
+    /// unchanged when it was listed, the upload's `current_until` advances to the time of the list.
     pub(super) fn confirm(
         &mut self,
         recorder: &mut Recorder,
@@ -247,7 +250,8 @@ impl Streams {
             .all
             .get_mut(&number)
             .expect("a stream stays while a job has it");
-        // The job may have attached the tap after the stream was listed.
+        // The job may have attached the tap (the stream's feed of changes for the archive) after
+        // the stream was listed, so the listed state is stale.
         if let (Uploader::Following(_), TapState::Detached | TapState::Unloaded) =
             (&uploader, entry.listed.state)
         {

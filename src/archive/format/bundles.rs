@@ -1,4 +1,5 @@
-//! The bundle format, which lets a reader fetch the delta of a single stream.
+//! The bundle format. A bundle is one object that holds the deltas (recent changes) of many
+//! streams. Its index lets a reader fetch the delta of a single stream.
 //!
 //! ```text
 //! bundle: "TRKLARC", 2 u8 | length of the index u32 | index | parts
@@ -6,8 +7,9 @@
 //! part:   deltas
 //! ```
 //!
-//! The index and each part are sealed like separate objects, under the bundle's name followed by
-//! `#` and, for a part, its position. A version 1 bundle is a single sealed sequence of deltas.
+//! The index and each part are sealed (compressed, then checksummed or encrypted) like separate
+//! objects. The index is sealed under the name `BUNDLE#`, and each part under `BUNDLE#POSITION`. A
+//! version 1 bundle is a single sealed sequence of deltas.
 
 use super::frames;
 use super::keys::MasterKey;
@@ -40,6 +42,7 @@ impl Parts {
             self.0.push(Default::default());
         }
         let (streams, content) = self.0.last_mut().expect("it has one");
+        // The first element of `manifest` is the stream number.
         streams.push(delta.manifest[0]);
         delta.write(content);
     }

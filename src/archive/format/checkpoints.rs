@@ -1,13 +1,13 @@
 //! A *checkpoint* is one server's record of what the bucket should contain: all streams of the
-//! deployment, and the latest point that this server has uploaded for each.
+//! deployment, and the latest restore point that this server has uploaded for each.
 //!
 //! ```text
 //! checkpoint: interval, catalog, next bundle, failed since | the name of its base, if it has one
 //!             | for each stream: number, record; an empty record removes the base's record
 //! record:     account, name | created, is excluded | upload, if there is one
-//! upload:     the name of the manifest | time, messages, last, whole until, end of bundles
+//! upload:     the name of the manifest | time, messages, last, current until, end of bundles
 //!             | bundles | segment count + 1, or 0 if segments are omitted | segments
-//!             | from version 3 on: the count of losses | for each setback: before, first
+//!             | from version 3 on: the count of losses | for each setback: time, first lost
 //! ```
 //!
 //! In an upload, 0 stands for the checkpoint's own time or next bundle. The record of an idle
@@ -21,8 +21,8 @@ use std::sync::Arc;
 use trunkline_base::codec::{Put, Take};
 use trunkline_log::Sequence;
 
-/// Maximum number of segments listed in an upload. With more, the manifest is small relative to the
-/// stream.
+/// Maximum number of segments listed in an upload. A stream with more segments lists them only in
+/// its manifest, which is small relative to such a stream.
 const SEGMENTS_MAX: usize = 16;
 const SETBACKS_MAX: usize = 16;
 
@@ -56,7 +56,7 @@ pub struct Record {
 pub struct Upload {
     pub manifest: ManifestName,
     /// The bundles that hold the point's deltas, one delta each. No other bundle before
-    /// `bundles_end` has any.
+    /// `bundles_end` has a delta for this manifest.
     pub bundles: RoaringTreemap,
     pub bundles_end: u64,
     /// `None` if the segments are listed only in the manifest.
@@ -93,8 +93,8 @@ impl Upload {
         }
     }
 
-    /// Returns this upload with the setbacks of `earlier`, its predecessor in the same store's
-    /// record, plus a new one if the last sequence decreased.
+    /// Returns a copy of this upload that inherits the setbacks of `previous`, the upload that it
+    /// replaces in the store's record. Adds a new setback if the last sequence has decreased.
     pub(crate) fn succeeding(&self, earlier: Option<&Upload>) -> Upload {
         let mut own = self.clone();
         if let Some(earlier) = earlier {
@@ -140,6 +140,7 @@ impl Upload {
         let [time, messages, last, whole_until, bundles_end] = rest.numbers()?;
         let bundles = RoaringTreemap::deserialize_from(&mut rest).ok()?;
         let count = rest.number()?;
+        // `count` is the number of segments plus one, or 0 if they are omitted.
         let segments = (1..count).map(|_| {
             let [generation, random] = rest.numbers()?;
             Some(SegmentName { generation, random })

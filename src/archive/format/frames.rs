@@ -63,7 +63,8 @@ fn content_of(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec
         let length = u32::from_le_bytes(*rest.split_off_mut(..4)?.first_chunk()?);
         let frame = rest.split_off_mut(..length as usize)?;
         let packed = guard.open(position(frames.len(), rest.is_empty()), frame)?;
-        // Snappy's best case compresses 64 bytes to 3.
+        // Bound the claimed length before allocating. Snappy's best case compresses 64 bytes to 3,
+        // a ratio below 22.
         let is_possible = |bytes: &usize| *bytes <= FRAME_BYTES.min(packed.len() * 22);
         total += snap::raw::decompress_len(packed).ok().filter(is_possible)?;
         frames.push(packed);
@@ -78,6 +79,8 @@ fn content_of(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec
     Some(content)
 }
 
+/// Encodes a frame's index and whether it is the last frame. This is the AES-GCM nonce, or part of
+/// the checksummed data.
 fn position(index: usize, is_last: bool) -> [u8; 12] {
     let mut position = [0; 12];
     position[..8].copy_from_slice(&(index as u64).to_le_bytes());

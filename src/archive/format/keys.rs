@@ -31,7 +31,8 @@ impl MasterKey {
         }))
     }
 
-    /// Returns the key id, which is 0 only without encryption.
+    /// Returns the key id. It is 0 without encryption. With a key, the lowest bit is set so that
+    /// the id is never 0.
     pub(crate) fn id(&self) -> u64 {
         self.0.as_ref().map_or(0, |key| {
             let tag = hmac::sign(key, b"id");
@@ -39,7 +40,8 @@ impl MasterKey {
         })
     }
 
-    /// Derives an object's key from its header and name. `None` without encryption.
+    /// Derives an object's key from `identity`, which is the object's header and name. `None`
+    /// without encryption.
     pub(super) fn derive(&self, identity: &[u8]) -> Option<LessSafeKey> {
         let key = UnboundKey::new(
             &AES_256_GCM,

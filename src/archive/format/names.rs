@@ -12,7 +12,8 @@
 //! ```
 //!
 //! `!` is bitwise negation, which makes the newest object sort first. A *writer* is one run of one
-//! server. No name contains user-chosen text.
+//! server. A *manifest* is a full restore point of a stream, and the *deltas* that follow it are
+//! stored in *bundles*, which all streams share. No name contains user-chosen text.
 
 use std::ops::Range;
 
@@ -44,7 +45,8 @@ pub enum ManifestKind {
     Closed,
     /// Deltas may follow, starting with this bundle number. Bundle numbers start at 1.
     Open(u64),
-    /// The stream was deleted or excluded. The object holds only its final erasures, as numbers.
+    /// The stream was deleted or excluded. This end marker holds only its final erasures, as
+    /// numbers.
     End,
 }
 

@@ -1,4 +1,6 @@
-//! The contents of manifests and deltas. Each manifest and each delta is a restore point.
+//! The contents of manifests and deltas. Each manifest and each delta is a restore point. A
+//! manifest describes a stream's whole state, and a delta holds the changes since the previous
+//! point.
 //!
 //! ```text
 //! segment:  messages, encoded as log changes
@@ -56,7 +58,8 @@ pub struct Point {
     pub broken_after: Option<u64>,
 }
 
-/// The position of a point in its stream's sequence of points.
+/// The position of a point among its stream's points: its manifest, and the number of deltas
+/// applied on top of that manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub manifest: ManifestName,
@@ -80,6 +83,7 @@ impl Inventory {
         self.segments.last().map_or(1, |it| it.last + 1)
     }
 
+    /// Counts the live messages in `segment`.
     pub(crate) fn alive_in(&self, segment: &Segment) -> u64 {
         self.alive.range_cardinality(segment.first..=segment.last)
     }
@@ -145,6 +149,8 @@ impl Point {
     /// Decodes a manifest. Returns `None` if `content` is malformed.
     pub fn of_manifest(time: u64, mut content: &[u8]) -> Option<Point> {
         let mut inventory = Inventory::read(&mut content)?;
+        // `apply` would mark every message in the tail as alive, so set the manifest's own set
+        // aside and restore it afterwards.
         let alive = std::mem::take(&mut inventory.alive);
         let next = inventory.segments_end();
         let mut point = Point {

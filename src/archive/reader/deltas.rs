@@ -1,8 +1,8 @@
-//! Finds a manifest's deltas in its writer's bundles.
+//! Finds a manifest's deltas in the bundles of its writer (the server run that uploaded it).
 //!
 //! A bundle holds the deltas of many streams. It is fetched once, either whole or only the
-//! requested parts. The deltas are kept in a spool, so memory use does not grow with the number of
-//! messages.
+//! requested parts. The deltas are kept in a spool (temporary storage), so memory use does not grow
+//! with the number of messages.
 
 use crate::bucket::Error;
 use crate::deployment::{BLOCK_BUNDLES, Deployment, tolerate};
@@ -30,12 +30,14 @@ pub(super) struct Deltas<'a> {
     deployment: &'a Deployment,
     /// Bundle times, keyed by writer and bundle number.
     listed: BTreeMap<(u64, u64), u64>,
-    /// The blocks already listed, as writer and block number. `None` once all bundles are listed.
+    /// The blocks (ranges of `BLOCK_BUNDLES` bundle numbers) already listed, as writer and block
+    /// number. `None` once all bundles are listed.
     blocks: Option<BTreeSet<(u64, u64)>>,
     /// For each manifest, the bundles that hold its deltas, and the number up to which that set is
     /// complete.
     known: BTreeMap<ManifestName, (RoaringTreemap, u64)>,
-    /// The bundles in the spool, either whole (`None`) or only one stream's delta.
+    /// The bundles in the spool, each with `None` if it was fetched whole, or with the stream whose
+    /// part was fetched.
     fetched: BTreeSet<(BundleName, Option<u64>)>,
     indexes: BTreeMap<BundleName, Arc<[Part]>>,
     /// Keyed by manifest and delta index.
@@ -53,7 +55,7 @@ pub(super) struct Spooled {
     length: usize,
 }
 
-/// Deltas from a bundle, plus the bundle's index if they are only a subset.
+/// Deltas from a bundle, plus the bundle's index if only one part of the bundle was fetched.
 type Fetched = (Vec<u8>, Option<Arc<[Part]>>);
 
 impl<'a> Deltas<'a> {
@@ -87,7 +89,7 @@ impl<'a> Deltas<'a> {
         *end = upload.bundles_end.max(*end);
     }
 
-    /// Returns the bundles up to time `at` that may hold a manifest's deltas. Missing ones are
+    /// Returns the bundles up to time `until` that may hold a manifest's deltas. Missing ones are
     /// added to `faults`.
     pub(super) fn window(
         &mut self,
@@ -105,8 +107,8 @@ impl<'a> Deltas<'a> {
         let first_unknown = unknown.start;
         let known = known.iter().filter(|it| *it < first_unknown);
         if let Some(blocks) = &mut self.blocks {
-            // List one past the window, because only a later bundle shows that the last ones are
-            // missing.
+            // List one bundle past the manifest's window of bundle numbers, because only a later
+            // bundle reveals that the window's last bundles are missing.
             for block in window.start / BLOCK_BUNDLES..=window.end / BLOCK_BUNDLES {
                 if blocks.insert((writer, block)) {
                     let all = self.deployment.bundle_block(writer, block)?.into_iter();
@@ -138,7 +140,7 @@ impl<'a> Deltas<'a> {
         Ok(found)
     }
 
-    /// Returns a manifest's readable deltas up to time `at`, in order.
+    /// Returns a manifest's readable deltas up to time `until`, in order.
     pub(super) fn of(
         &mut self,
         name: &ManifestName,
@@ -148,6 +150,7 @@ impl<'a> Deltas<'a> {
         let deployment = self.deployment;
         let only = self.is_selective.then_some(name.stream);
         let mut wanted = self.window(name, at, faults)?;
+        // Skip the bundles that are already in the spool, and mark the others as fetched.
         wanted
             .retain(|it| !self.fetched.contains(&(*it, None)) && self.fetched.insert((*it, only)));
         let wanted: Vec<_> = wanted

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //!
-//! - Every object that could not be used is named in [`Reader::faults`].
+//! - Every object that could not be used is named in `Reader::problems`.
 //! - Losing a delta or manifest loses only its own changes. The resulting point is marked as
 //!   broken.
 
@@ -32,7 +32,8 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Creates a reader for most streams. It lists all bundles up front, and fetches them whole.
+    /// Creates a reader for reading most of the deployment's streams. It lists all bundles up
+    /// front, and fetches them whole.
     pub fn new(deployment: &'a Deployment, spool: Box<dyn Spool>) -> Result<Reader<'a>, Error> {
         let mut own = Reader::selective(deployment, spool);
         own.deltas.is_selective = false;
@@ -40,7 +41,7 @@ impl<'a> Reader<'a> {
         Ok(own)
     }
 
-    /// Creates a reader for a few streams. It lists and fetches only what they need.
+    /// Creates a reader for reading only a few streams. It lists and fetches only what they need.
     pub fn selective(deployment: &'a Deployment, spool: Box<dyn Spool>) -> Reader<'a> {
         let mut deltas = Deltas::new(deployment, spool);
         deltas.is_selective = true;
@@ -81,7 +82,7 @@ impl<'a> Reader<'a> {
                 }
             } else if let Some(mut point) = self.follow(name, at, at)? {
                 // A delta holds complete messages and states, so it is useful even without its
-                // manifest.
+                // manifest. Apply the deltas of the later, unreadable manifests too.
                 for later in unreadable.iter().rev() {
                     point.broken_after.get_or_insert(point.time);
                     self.apply_deltas(&mut point, later, at, at, &mut |_| {})?;
@@ -119,7 +120,8 @@ impl<'a> Reader<'a> {
             return Ok(None);
         };
         let mut erased = point.inventory.erased.clone();
-        // A stream that was temporarily excluded starts over after its end marker.
+        // Collect the erasures after `at`. A stream that was temporarily excluded starts over after
+        // its end marker, so each run of manifests up to an end marker has its own erasures.
         let own = manifests
             .iter()
             .rposition(|it| it.time <= at)
@@ -153,6 +155,7 @@ impl<'a> Reader<'a> {
         let inventory = &point.inventory;
         let paths: Vec<String> = point.needed_segments().map(|it| it.path(stream)).collect();
         let mut alive = inventory.alive.iter();
+        // Counts down with each message that is visited.
         let mut lost = inventory.alive.len();
         let mut wanted = alive.next();
         let mut give = |mut rest: &[u8]| {

@@ -1,4 +1,5 @@
-//! Gathers the deltas of many streams, and uploads them as one object.
+//! Gathers the deltas (changes since the last restore point) of many streams, and uploads them as
+//! one object.
 //!
 //! Invariant: a failed bundle upload is retried unchanged, so a gap in a writer's bundle numbers
 //! means a lost object.
@@ -27,12 +28,14 @@ struct PendingDelta {
     stage: Stage,
 }
 
+/// The progress of one stream's delta. Its changes are read up to a cut (a consistent state of the
+/// stream), which the stream must then confirm.
 #[derive(Debug)]
 enum Stage {
     Reading,
     Confirming(Cut),
     Ready(Cut),
-    /// The stream has dropped out of this bundle, and gets its point another way.
+    /// The stream has dropped out of this bundle, and gets its restore point from a later job.
     Left,
 }
 
@@ -99,6 +102,7 @@ impl Bundle {
                 own.messages = cut.messages;
                 own.last = cut.next - 1;
                 own.losses = Some(cut.losses);
+                // A delta purges no erasures from the segments.
                 draft.follower.note_stored(cut, 0, context);
             }
         }
@@ -128,7 +132,8 @@ fn gather(drafts: &mut [PendingDelta], context: &Context<'_>) -> (Option<u64>, P
             host.pause()
         }
     }
-    // A stalled stream must not delay the next bundle too.
+    // A stalled stream must not delay the next bundle too. This flag makes its next point a
+    // manifest.
     for draft in open {
         draft.follower.has_loose_changes = true;
     }

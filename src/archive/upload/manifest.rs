@@ -55,6 +55,7 @@ impl Follower {
         has_changes: bool,
         context: &Context<'_>,
     ) -> Result<bool, Error> {
+        // An active stream gets an open manifest, which deltas may follow.
         let is_active = self
             .chain
             .as_ref()
@@ -82,7 +83,8 @@ impl Follower {
             )?;
             draft.add(&chunk);
             if chunk.cut.is_none() {
-                // Growing incrementally would copy the bytes and touch twice as many pages.
+                // Reserve the full size at once. Growing incrementally would copy the bytes and
+                // touch twice as many pages.
                 draft.bytes.reserve_exact(
                     (context.settings.object_bytes + context.settings.chunk_bytes())
                         .saturating_sub(draft.bytes.len()),
@@ -124,7 +126,8 @@ impl Follower {
             self.outdated
                 .extend(segment.filter(|it| it.first <= *sequence).map(|it| it.name));
         }
-        // Skip the first segment of an active stream, whose limits will soon remove the rest of it.
+        // Skip the first segment of an active stream, because the stream's limits will soon remove
+        // the rest of that segment.
         let candidates = segments.iter().skip(usize::from(is_active));
         let sparse = candidates.filter(|it| inventory.alive_in(it) * 2 < it.messages);
         self.outdated
@@ -211,6 +214,8 @@ impl Follower {
         }))
     }
 
+    /// Has the stream confirm `cut` (the consistent state that was read), and uploads the manifest
+    /// for it. `changes` holds the encoded tail messages and states.
     fn commit(
         &mut self,
         cut: &Cut,
@@ -219,8 +224,8 @@ impl Follower {
         context: &Context<'_>,
     ) -> Result<(), Error> {
         self.ask(TapRequest::Confirm, context.host)?;
-        // A manifest that landed late may have allowed the collector to delete segments of this
-        // one.
+        // Check that `base` is still the newest manifest. An upload that took effect late may have
+        // allowed the collector to delete segments that the new manifest lists.
         if self.chain.take().is_none()
             && context.deployment.newest_manifest(self.stream)? != self.base
         {

@@ -1,5 +1,6 @@
 //! Creates a stream's restore points. An uploader persists nothing in the store. After a restart or
-//! an election, it reads the bucket to find what it can build on.
+//! an election, it reads the bucket to find what it can build on. It reads the stream through a
+//! *tap* (a feed of the stream's changes), up to a *cut* (a consistent state of the stream).
 //!
 //! | file | purpose |
 //! |---|---|
@@ -31,8 +32,8 @@ pub(crate) use bundle::Bundle;
 
 /// How long a manifest accepts deltas. This limits how long bundles are needed.
 const OPEN_FOR: Duration = Duration::from_secs(6 * 3600);
-/// Number of pending erasures that triggers a rewrite of their segments. Fewer are batched for up
-/// to [`OPEN_FOR`].
+/// Number of pending erasures that triggers a rewrite of their segments. A smaller number of
+/// erasures is batched for up to [`MANIFEST_OPEN_TIME`].
 const ERASURES_MAX: usize = 4096;
 /// Timeout for a stream's response. After it, the stream is retried in a later interval.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -54,8 +55,8 @@ pub(crate) enum Uploader {
     Unknown,
     /// The stream is not loaded, and matches its newest manifest.
     Dormant(Box<Upload>),
-    /// The bucket has the stream's end marker, or nothing of the stream. Holds the last erasure in
-    /// that marker.
+    /// The bucket has the stream's end marker, or no objects of the stream. Holds the last erasure
+    /// in that marker.
     Ended(Option<Sequence>),
     Following(Box<Follower>),
 }
@@ -187,6 +188,7 @@ impl Uploader {
             }
             (Uploader::Following(_), TapState::Unchanged | TapState::Changed(_)) => {}
             _ => {
+                // Reset first, so that the state is `Unknown` if `resume` fails.
                 *self = Uploader::Unknown;
                 *self = resume::resume(stream, context)?;
             }
@@ -212,8 +214,8 @@ pub(crate) fn write_end(
     let mut content = Vec::new();
     content.numbers(&listed.erasures);
     let generation = match deployment.newest_manifest(stream)? {
-        // Skip only for exclusions: a deletion is reported just once, and another writer's marker
-        // may be discarded.
+        // Skip a duplicate end marker only for an excluded stream. A deletion is reported just
+        // once, and the existing marker may belong to a writer that is later discarded.
         Some(newest)
             if newest.kind == ManifestKind::End
                 && listed.state == TapState::Excluded
@@ -280,8 +282,8 @@ impl Follower {
         }
     }
 
-    /// Records that the point for `cut` is in the bucket, and has purged the first `erasures`
-    /// erasures.
+    /// Records that the point for `cut` is in the bucket, and that it has purged the first
+    /// `purged_count` erasures.
     fn note_stored(&mut self, cut: &Cut, erasures: usize, context: &Context<'_>) {
         let since = self.inventory.since;
         let history = context.settings.history_nanos();

@@ -2,7 +2,7 @@
 //!
 //! The manifest may belong to a diverged history, after a volume rollback or a cluster rescue.
 //! Messages have nanosecond timestamps, so two histories with an identical message at one sequence
-//! stored the same messages before it. They may have removed different ones.
+//! stored the same messages before it. The two histories may still have removed different messages.
 //!
 //! Invariant: a reused segment contains every message that the stream has in its range.
 
@@ -82,6 +82,7 @@ fn readable(base: Option<ManifestName>, context: &Context<'_>) -> Result<Point, 
     Ok(tolerate(context.deployment.manifest(&name), &mut BTreeSet::new())?.unwrap_or_default())
 }
 
+/// Whether the unloaded stream, as summarised in `peeked`, still equals `point`.
 fn equals(point: &Point, peeked: &Chunk) -> bool {
     let mut own = Point::default();
     let figures = (point.next, point.last_time, point.inventory.alive.len());
@@ -94,7 +95,8 @@ fn equals(point: &Point, peeked: &Chunk) -> bool {
 }
 
 impl Follower {
-    /// Attaches the tap, and keeps the segments before the first message that the manifest lacks.
+    /// Attaches the tap (the stream's feed of changes), and keeps the segments before the first
+    /// message that the manifest lacks.
     fn keep_complete_segments(&mut self, context: &Context<'_>) -> Result<(), Error> {
         let archived = std::mem::take(&mut self.inventory.alive);
         let next = self.ask(TapRequest::Attach, context.host)?.next;
@@ -112,6 +114,7 @@ impl Follower {
     fn keep_common_history(&mut self, context: &Context<'_>) -> Result<(), Error> {
         while let Some(segment) = self.inventory.segments.last().copied() {
             let alive = &self.inventory.alive;
+            // The highest live sequence up to the end of the segment.
             let last = alive
                 .rank(segment.last)
                 .checked_sub(1)
