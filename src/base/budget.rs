@@ -1,9 +1,9 @@
 //! Limits how much work a shard does for one client before serving the next. *Hot path.*
 //!
-//! Work is counted rather than timed, so that the same input leads to the same turns in the
-//! simulator and on real hardware. One *step* is about the cost of delivering a small message to
-//! one more subscriber, roughly 7 ns. Everything that a client can make a shard do has a cost in
-//! steps. Only the order of magnitude matters.
+//! Work is counted rather than timed, so that the same input leads to the same turns (passes of the
+//! shard's event loop) in the simulator and on real hardware. One *step* is about the cost of
+//! delivering a small message to one more subscriber, roughly 7 ns. Everything that a client can
+//! make a shard do has a cost in steps. Only the order of magnitude matters.
 //!
 //! Invariant: a budget only limits starting work. Work that has started runs to completion, so a
 //! budget can be overdrawn by one operation. Other limits bound each operation.
@@ -47,7 +47,8 @@ impl Budget {
         self.left = self.left.min(0);
     }
 
-    /// Returns how many of `count` operations, costing `steps` each, may start. At least one.
+    /// Returns how many of `count` operations, costing `steps` each, may start. Always allows at
+    /// least one, even if the budget is spent.
     #[inline]
     pub fn affords(&self, count: usize, steps: usize) -> usize {
         let is_enough = (count * steps) as i64 <= self.left;
@@ -101,7 +102,7 @@ impl Meter {
         usize::try_from(counted - self.taken.replace(counted)).unwrap_or(usize::MAX)
     }
 
-    /// Returns the mark that lies `steps` ahead of the current reading.
+    /// Returns the limit that lies `steps` ahead of the current reading.
     #[inline]
     pub fn after(&self, steps: usize) -> Mark {
         Mark(self.counted.get() + steps as u64)
@@ -115,7 +116,8 @@ impl Meter {
 
 /// Costs, in steps.
 pub mod price {
-    /// Moving a message from the parser to one outbox or lane, or any other cheap operation.
+    /// Moving a message from the parser to one outbox or lane (a queue to another shard), or any
+    /// other cheap operation.
     pub const OPERATION: usize = 8;
     /// Storing a message in a stream.
     pub const STORED: usize = 48;
@@ -133,7 +135,8 @@ pub mod price {
     pub const NEW_TABLE_KEY: usize = 64;
     /// Visiting one trie node, or comparing two subjects.
     pub const NODE: usize = 8;
-    /// One delivery of a message with several recipients, and each further [`COPIED`] bytes of it.
+    /// One delivery of a message with several recipients. One more step is added per
+    /// [`COPIED_BYTES_PER_STEP`] bytes of the message.
     pub const DELIVERY: usize = 1;
     pub const COPIED: usize = 256;
     /// Choosing a queue group member and delivering to it.
@@ -173,16 +176,16 @@ pub mod price {
     /// A traced message. Its event is published after the connection's time slice and may have many
     /// subscribers, so it uses up the whole slice.
     pub const TRACE: usize = super::TIME_SLICE_STEPS as usize;
-    /// Cost multiplier for delivering an event. The server's own messages are never paused, so they
-    /// use fresh memory and are sent without a budget.
+    /// Cost multiplier for delivering an event. No backpressure applies to the server's own
+    /// messages, so they use fresh memory and are sent without a budget.
     pub const EVENT_FACTOR: usize = 4;
     /// Parsing a `CONNECT` and compiling the user's permissions.
     pub const CONNECT: usize = 1024;
     /// Expanding and compiling one subject token of the permissions in a JWT.
     pub const PERMISSION: usize = 64;
-    /// Freeing one such token.
+    /// Freeing one subject token of compiled permissions.
     pub const PERMISSION_FREED: usize = 8;
-    /// Templates that may have been expanded for a client that is not admitted now.
+    /// Expanding the permission templates of a client that then turns out not to be admitted yet.
     pub const TEMPLATES: usize = 32_768;
     /// Opening or closing a session.
     pub const SESSION: usize = 1024;

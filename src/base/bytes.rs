@@ -48,13 +48,16 @@ pub fn count_dots(text: &[u8]) -> usize {
         let differences = u64::from_le_bytes(*word) ^ (ONES * u64::from(b'.'));
         !(((differences & LOW) + LOW) | differences | LOW) >> 7
     };
-    // The sum must fit in a byte.
+    // Count byte by byte if the text is shorter than a word, or so long that the sum might not fit
+    // in a byte.
     let Some(last) = text.last_chunk().filter(|_| text.len() < 256) else {
         return text.iter().map(|byte| usize::from(*byte == b'.')).sum();
     };
     let (words, rest) = text.as_chunks();
+    // The last word overlaps the whole words, so keep only its final `rest.len()` bytes.
     let of_rest = marks(last) & !(u64::MAX >> (8 * rest.len()));
     let sums = words.iter().map(marks).fold(of_rest, |sum, one| sum + one);
+    // The multiplication adds all eight byte counters into the top byte.
     usize::from(sums.wrapping_mul(ONES).to_be_bytes()[0])
 }
 

@@ -1,5 +1,5 @@
-//! Time as a value. Pure code never reads a clock: `runtime` reads one per turn and passes [`Now`]
-//! down.
+//! Time as a value. Pure code never reads a clock: `runtime` reads the clock once per turn of a
+//! shard's event loop, and passes [`Now`] down.
 
 use std::time::Duration;
 
@@ -38,8 +38,8 @@ impl Now {
     }
 }
 
-/// Converts a [`Now`] to wall-clock time. A system clock step or a suspend requires a new one. The
-/// clock that is ahead compares greater.
+/// Converts a [`Now`] to wall-clock time. A new `WallClock` must be created after the system clock
+/// steps or the machine suspends. Of two wall clocks, the one that is ahead compares greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WallClock {
     /// The time since the Unix epoch at [`Now::ZERO`].

@@ -1,4 +1,4 @@
-//! The encoding of integers and byte strings in files, entries and frames. *Hot path.*
+//! The encoding of integers and byte strings in files, Raft entries and Raft messages. *Hot path.*
 //!
 //! Integers are LEB128 varints: seven bits per byte, least significant first. Strings are prefixed
 //! with their length.
@@ -73,7 +73,7 @@ impl<'a> Take<'a> for &'a [u8] {
     fn exact_number(&mut self) -> Option<u64> {
         let before = *self;
         let number = self.number()?;
-        // Only the lowest bit of a tenth byte fits.
+        // Nine bytes hold 63 bits, so only the lowest bit of a tenth byte fits in a `u64`.
         let is_exact = before.len() - self.len() < 10 || before[9] <= 1;
         is_exact.then_some(number)
     }

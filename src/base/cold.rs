@@ -1,7 +1,8 @@
 //! Sorting for rarely executed code. *Control path.*
 //!
 //! The compiler generates a separate sort of about 6 KB for each type and comparator, which slows
-//! every build. Here, all callers share one instance, which runs about three times slower.
+//! every build. The sorts here share one compiled instance among all callers, at the cost of
+//! running about three times slower.
 
 use std::cmp::Ordering;
 

@@ -1,4 +1,4 @@
-//! Compresses message and page bodies for receivers that accept it.
+//! Compresses the bodies of messages and HTTP pages for receivers that accept compression.
 //!
 //! nats-server compresses message trace events and the responses of its services in the same way.
 

@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! - Each account's items leave in FIFO order, and accounts are served round-robin.
-//! - An account never holds more than it leaves free ([`is_within_share`]).
+//! - An account never holds more bytes than remain free in the queue ([`is_within_share`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -37,9 +37,9 @@ struct AccountQueue<T> {
     bytes: usize,
 }
 
-/// Returns whether an account may hold `own` units of a table or queue with capacity `max`, when
-/// all accounts together then hold `total`. One account gets at most half, and the next at most
-/// half of the rest.
+/// Returns whether an account may hold `account_total` units of a table or queue, when all accounts
+/// together then hold `total`. The account's units must not exceed the remaining free capacity. One
+/// account thus gets at most half, and the next at most half of the rest.
 pub fn is_within_share(own: usize, total: usize, max: usize) -> bool {
     total <= max && own <= max - total
 }

@@ -17,7 +17,8 @@ pub enum Written {
     Object(Vec<(String, Written)>),
 }
 
-/// Case-folds a key as Go does when matching field names. Two non-ASCII letters fold to ASCII ones.
+/// Case-folds a key as Go does when matching field names. Two non-ASCII letters, the long s and the
+/// Kelvin sign, fold to ASCII ones.
 pub fn fold(key: &str) -> String {
     if key.is_ascii() {
         return key.to_ascii_lowercase();
@@ -44,7 +45,7 @@ impl From<Written> for Value {
     }
 }
 
-/// serde_json limits the nesting depth, which also bounds all recursion over a [`Written`].
+/// serde_json limits the nesting depth, which also bounds all recursion over an [`OrderedJson`].
 impl<'de> Deserialize<'de> for Written {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Written, D::Error> {
         deserializer.deserialize_any(AnyValue)

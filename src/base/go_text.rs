@@ -1,6 +1,6 @@
 //! Go-style formatting, for output that people and tools compare with nats-server's.
 //!
-//! *Control path.* Pure.
+//! *Control path.* The functions do no I/O.
 
 use std::io;
 
@@ -25,7 +25,7 @@ pub fn go_quote(text: &str) -> String {
 
 /// Escapes the characters in JSON that are special in HTML or JavaScript, as Go's encoder does.
 pub fn escape_html(json: Vec<u8>) -> Vec<u8> {
-    // U+2028 and U+2029 begin with 0xe2.
+    // Fast path for JSON with nothing to escape. In UTF-8, U+2028 and U+2029 begin with 0xe2.
     if memchr::memchr3(b'<', b'>', b'&', &json).is_none() && !json.contains(&0xe2) {
         return json;
     }

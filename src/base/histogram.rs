@@ -26,6 +26,7 @@ impl Histogram {
     #[inline]
     pub fn record(&mut self, began_at: Now, ended_at: Now) {
         let nanos = ended_at.nanos().saturating_sub(began_at.nanos());
+        // The bucket is the bit length of the duration in units of 1,024 ns.
         let class = u64::BITS - (nanos >> 10).leading_zeros();
         self.counts[(class as usize).min(CLASSES - 1)] += 1;
         self.nanos = self.nanos.saturating_add(nanos);

@@ -41,8 +41,8 @@ impl fmt::Display for Slot {
 
 /// Identifies a connection on a shard by its slot and the slot's generation.
 ///
-/// A completion, timer or parcel that arrives after the connection has closed carries a stale
-/// `reuse`, and the shard ignores it.
+/// An I/O completion, timer or message from another shard that arrives after the connection has
+/// closed carries a stale `generation`, and the shard ignores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConnectionId {
     pub slot: Slot,
@@ -71,7 +71,7 @@ impl AccountId {
     /// `$SYS`, unless the configuration names another system account.
     pub const SYSTEM: AccountId = AccountId(1);
 
-    /// Bits available for an account id in lanes and cached lookup results.
+    /// Bits available for an account id in messages between shards and in cached lookup results.
     pub const BITS: u32 = 20;
     pub const MAX: AccountId = AccountId((1 << AccountId::BITS) - 1);
 

@@ -39,7 +39,8 @@ pub fn decode(body: &[u8]) -> Result<Value, String> {
         if error.is_eof() {
             return "unexpected EOF".to_owned();
         }
-        // A decoder treats text after a value as the next value.
+        // Go's decoder treats text after a value as the start of the next value, so it words that
+        // error differently.
         let text = go_text(&error, &body)
             .replace("after top-level value", "looking for beginning of value");
         let (before, _) = split_at_error(&error, &body);

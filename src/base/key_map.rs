@@ -88,7 +88,8 @@ impl<K: Copy + Eq + Hash, V> KeyMap<K, V> {
         self.entries.remove(slot).map(|(_, value)| value)
     }
 
-    /// Skips hashing for an empty map. Many maps serve rarely used features, and are usually empty.
+    /// Returns the slab slot of `key`. Skips hashing if the map is empty, because many maps serve
+    /// rarely used features.
     #[inline]
     fn slot(&self, key: K) -> Option<u32> {
         if self.entries.is_empty() {

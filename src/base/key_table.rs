@@ -1,12 +1,13 @@
-//! A hash table of small keys, such as slab slots. The caller computes the hash, and compares the
-//! entries that keys refer to. *Hot path.*
+//! A hash table of small keys, such as slab slots. Each key refers to an entry that the caller
+//! stores elsewhere. The caller therefore computes the hash and compares the entries. *Hot path.*
 //!
 //! Invariants:
 //!
 //! - Every operation has bounded latency regardless of the number of keys. When the table becomes
 //!   too small or much too large, a new one replaces it, and each later change migrates a few keys.
 //!   Rehashing a million keys at once would stall a shard for 10 ms.
-//! - A slot stores half of its hash, so migrating a key does not read the entry that it refers to.
+//! - Each key is stored with a tag, the upper half of its hash, so migrating a key does not read
+//!   the entry that it refers to.
 //! - Memory is freed: beyond a small minimum, the capacity is at most about ten times the number of
 //!   keys.
 
@@ -83,7 +84,8 @@ impl KeyTable {
         });
     }
 
-    /// The extra steps that an insert currently costs.
+    /// The extra cost of an insert while a migration is in progress, in steps of the shard's work
+    /// budget.
     #[inline]
     pub fn price_of_growth(&self) -> usize {
         usize::from(self.before.is_some()) * price::NEW_TABLE_KEY

@@ -1,8 +1,8 @@
 //! The hasher for all tables with untrusted keys: foldhash with secret seeds. *Hot path.*
 //!
-//! foldhash has a per-table seed and a shared seed. Both must be secret. With its fixed shared
-//! seed, all strings of 17 to 31 bytes that end in certain words collide regardless of the
-//! per-table seed, and lookups degrade to a linear search.
+//! foldhash has a per-table seed and a shared seed. Both must be secret. With foldhash's default,
+//! fixed shared seed, all strings of 17 to 31 bytes that end in certain words collide regardless of
+//! the per-table seed, and lookups degrade to a linear search.
 //!
 //! Invariants:
 //!
@@ -20,7 +20,7 @@ use std::fmt;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::LazyLock;
 
-/// The hash key of a table.
+/// A `BuildHasher` that holds the secret seeds of one table.
 #[derive(Clone)]
 pub struct Keyed(SeedableRandomState);
 
@@ -89,7 +89,7 @@ impl fmt::Debug for Keyed {
     }
 }
 
-/// A hash key whose hashes depend only on its seed, so that they are comparable across restarts.
+/// A hasher whose hashes depend only on its seed, so that they are comparable across restarts.
 #[derive(Clone)]
 pub struct Lasting(u64, SharedSeed);
 

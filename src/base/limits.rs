@@ -2,7 +2,11 @@
 //! monitoring and traces.
 //!
 //! Most other limits, such as those of JetStream and MQTT, are constants next to the code that
-//! enforces them. The defaults of options are in `config`.
+//! enforces them. The defaults of options are in `config`. Some terms: a *turn* is one pass of a
+//! shard's event loop, and *steps* measure its work (see `budget`). A *lane* is a queue from one
+//! shard to another, and a *parcel* is a batch of messages on a lane. An *outbox* holds the bytes
+//! waiting to be sent to a connection. A delivered message consists of a *head* (its protocol line)
+//! and a *tail* (the rest).
 
 use std::time::Duration;
 
@@ -66,7 +70,7 @@ pub const IDENTICAL_SUBSCRIPTIONS_MAX: usize = 1 << 16;
 
 /// Maximum number of trie nodes that one lookup may visit in one layer of an account, which takes
 /// at most 1 ms. A million patterns `device.<id>.*` need 4 nodes. Only patterns that mix literals
-/// and `*` over more than a dozen tokens reach the limit. nats-server has none.
+/// and `*` over more than a dozen tokens reach the limit. nats-server has no limit.
 pub const WALK_NODES_MAX: usize = 16_384;
 
 /// Maximum total number of tokens in a connection's wildcard subscriptions, not counting the first
@@ -75,8 +79,8 @@ pub const WALK_NODES_MAX: usize = 16_384;
 pub const DEEP_TOKENS_MAX: usize = 1 << 16;
 pub const DEEP_FROM: usize = 32;
 
-/// Capacity of a lane, in parcels. With [`PARCEL_BYTES`], this bounds one shard's output that
-/// another has not yet read to 1 MiB, plus one payload per parcel.
+/// Capacity of a lane, in parcels. Together with [`PARCEL_BYTES`], this limits a lane's unread data
+/// to 1 MiB, plus one payload per parcel.
 pub const LANE_PARCELS: usize = 16;
 
 /// Size at which a parcel is pushed immediately instead of at the end of the turn, while it is
@@ -124,7 +128,7 @@ pub const STALL_BYTES_PER_MILLI: u64 = 6554;
 /// Maximum duration of one such stall, in milliseconds.
 pub const STALL_MILLIS_MAX: u8 = 200;
 
-/// Maximum pause of a publisher while a shard is behind on sending its messages.
+/// Maximum pause of a publisher while a shard is behind on sending that publisher's messages.
 pub const PAUSE_LONG: Duration = Duration::from_secs(1);
 
 /// Maximum total time for which a consumer may pause its publishers without reading anything.
@@ -148,7 +152,8 @@ pub const SURVEYED_RECORDS: usize = 256;
 /// `SURVEYED_SUBSCRIPTION_RECORDS` of them.
 pub const SURVEYED_SUBSCRIPTIONS: u32 = 4096;
 pub const SURVEYED_SUBSCRIPTION_RECORDS: usize = 512;
-/// Maximum bytes of subjects, queue names and ids in the subscriptions reported in one turn.
+/// Maximum bytes of subjects, queue names and SIDs in the subscriptions that a shard reports to the
+/// monitor in one turn.
 pub const SURVEYED_SUBSCRIPTION_BYTES: usize = 256 * 1024;
 /// Maximum bytes of patterns and of a request's filter that a shard compares per turn for the
 /// monitor.
@@ -174,9 +179,9 @@ pub const CLOSED_SUBSCRIPTIONS_BYTES_MAX: usize = 256 * 1024;
 /// Maximum memory for the subscriptions of all closed connections on a shard, enough for 100,000 of
 /// typical length.
 pub const CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Average memory allowed per closed connection, excluding subscriptions. Half of this is typical.
-/// If clients have long names or certificate chains, fewer than `max_closed_clients` connections
-/// are retained.
+/// Average memory allowed per closed connection, excluding subscriptions. A typical connection
+/// needs half of this. If clients have long names or certificate chains, fewer than
+/// `max_closed_clients` connections are retained.
 pub const CLOSED_CONNECTION_BYTES: usize = 1024;
 
 /// Maximum number of paused publishers that an outbox tracks. The pauses of any others end by
@@ -248,8 +253,8 @@ pub const TRACE_PART_BYTES_MAX: usize = 256 * 1024;
 pub const TRACE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum header bytes of a message that tracing scans and reports.
 pub const TRACE_HEADERS_BYTES_MAX: usize = 16 * 1024;
-/// Maximum size of a trace event that is compressed. That takes a fraction of a millisecond. Larger
-/// events would stall the shard.
+/// Maximum size of a trace event that is compressed. Compressing this much takes a fraction of a
+/// millisecond. Larger events would stall the shard.
 pub const TRACE_COMPRESSED_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum number and total size of the subjects in a connection's publish permission cache.
@@ -291,7 +296,7 @@ pub const TIME_SLICE_STEPS: u32 = 16_384;
 /// clients.
 pub const LONG_TIME_SLICE_STEPS: u32 = 2 * INGEST_STEPS;
 
-/// Steps that one turn spends on chores, about 0.25 ms.
+/// Steps that one turn spends on background jobs, about 0.25 ms.
 pub const CHORE_STEPS: u32 = 32_768;
 
 /// The budget of a shard that was started without one.
@@ -301,6 +306,6 @@ pub const BUDGET_UNLIMITED: u32 = u32::MAX;
 /// removes and recreates all of them at once, which takes about 1 ms at this limit.
 pub const MOVED_SUBSCRIPTIONS_MAX: usize = 2048;
 
-/// Like `MOVED_SUBSCRIPTIONS_MAX`, for a link. A link carries the subscriptions of a whole server,
-/// and there are few links.
+/// Like `MOVED_SUBSCRIPTIONS_MAX`, for a link to another server. A link carries the subscriptions
+/// of a whole server, and there are few links.
 pub const MOVED_LINK_SUBSCRIPTIONS_MAX: usize = 4 * MOVED_SUBSCRIPTIONS_MAX;

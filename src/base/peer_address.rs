@@ -64,7 +64,7 @@ impl PeerAddress {
         }
     }
 
-    /// The process, if the peer is local.
+    /// The credentials of the peer process, if the peer is local.
     pub fn peer(&self) -> Option<&Peer> {
         match self {
             PeerAddress::Network(_) => None,

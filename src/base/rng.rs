@@ -25,6 +25,8 @@ impl Rng {
     /// Panics if `bound` is zero.
     pub fn below(&mut self, bound: u32) -> u32 {
         assert!(bound > 0, "a pick needs at least one candidate");
+        // Multiply and shift, which avoids a division. The result is below `bound`, so the
+        // conversion cannot fail.
         let wide = u64::from(bound) * (self.next_u64() >> 32);
         u32::try_from(wide >> 32).unwrap_or(0)
     }

@@ -1,5 +1,5 @@
-//! Names and numbers that clients must not be able to guess: reply subjects, hash table keys, and
-//! the visible names that appear next to them. *Control path.*
+//! Names and numbers that clients must not be able to guess: reply subjects and hash table seeds.
+//! The same kind of generator also makes random names that clients do see. *Control path.*
 //!
 //! A generator hashes its key and a counter with SHA-256, so its outputs reveal nothing about each
 //! other. [`super::rng::Rng`] is faster, but any one of its outputs determines the rest.

@@ -8,14 +8,17 @@
 //! - Empty chunks are freed. One is kept, so that repeatedly inserting and removing a single value
 //!   does not allocate.
 //!
-//! A slab does not detect stale keys. To detect them, a caller stores a `reuse` count next to the
-//! key.
+//! A slab does not detect stale keys. To detect them, a caller stores a generation count next to
+//! the key.
 
 /// Values per chunk: enough to keep the chunk table small, but few enough that an idle shard needs
 /// little memory.
 const CHUNK: usize = 128;
+/// `CHUNK_LEN` as a `u32`.
 const CHUNK_KEYS: u32 = 128;
+/// Number of chunks that one call of `drop_some` drops.
 const CHUNKS_DROPPED: usize = 32;
+/// Ends a chunk's free list. Never used as a key.
 const NONE: u32 = u32::MAX;
 
 /// Values of one type under 32-bit keys.
@@ -24,7 +27,7 @@ pub struct Slab<T> {
     chunks: Vec<Chunk<T>>,
     /// The chunks with vacant slots. The next value goes into the last one.
     open: Vec<usize>,
-    /// The index of the empty chunk that is kept.
+    /// The index of the empty chunk that is kept, or `usize::MAX` if there is none.
     spare: usize,
     /// Number of chunks that have no allocation.
     freed: usize,
@@ -104,6 +107,7 @@ impl<T> Slab<T> {
         let place = chunk.next();
         let key = key_of(index, place);
         if chunk.vacant == NONE {
+            // The first value in a chunk allocates it.
             self.freed -= usize::from(place == 0);
             chunk.slots.reserve_exact(CHUNK - place);
             chunk.slots.push(SlabSlot::Taken(value));

@@ -1,7 +1,7 @@
 //! Short byte strings stored without allocation. Subscription ids have one to ten digits, and most
 //! subjects are short too.
 
-/// An immutable byte string that stores up to `INLINE_MAX` bytes inline. It has no padding if
+/// An immutable byte string that stores up to `INLINE_MAX` bytes inline. The type has no padding if
 /// `INLINE_MAX` is 6 more than a multiple of 8.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SmallBytes<const INLINE_MAX: usize>(Repr<INLINE_MAX>);

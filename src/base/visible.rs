@@ -3,7 +3,7 @@
 //! Besides control characters, this covers Unicode's format characters. Some reverse the writing
 //! direction, so that a line reads as different text. Others are invisible.
 
-/// Whether `one` is a control or format character.
+/// Whether `c` is a control or format character.
 pub fn is_hidden(one: char) -> bool {
     one.is_control()
         || matches!(one,

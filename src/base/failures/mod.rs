@@ -1,5 +1,5 @@
-//! Accounting of work that the server rejected, dropped or abandoned, by reason and affected party.
-//! *Control path*: successful messages never get here.
+//! Accounting of work that the server rejected, dropped or abandoned, by reason and scope (the
+//! affected account, stream or client). *Control path*: successful messages never get here.
 //!
 //! The code that decides on a failure creates a [`Failure`], and its shard adds that to a
 //! [`FailureTable`]. The monitor reads the tables, and raises an alert for any failure that
@@ -25,7 +25,8 @@ pub enum Outcome {
     Dropped,
     /// The server stopped trying to deliver a message or complete a batch.
     GivenUp,
-    /// The server resent a message, and no consumer's ledger counts the redelivery.
+    /// The server resent a message. Excludes the redeliveries that a JetStream consumer already
+    /// counts.
     Repeated,
 }
 
@@ -50,11 +51,11 @@ impl Outcome {
 pub struct Reason {
     pub outcome: Outcome,
     pub name: &'static str,
-    /// A broader reason that includes this one. Users' alerts match on it, so metrics report it as
-    /// `reason`, and `name` as `cause`.
+    /// A broader reason that includes this one. Users' alert rules match on the broader reason.
+    /// Metrics therefore put it in the label `reason`, and put `name` in the label `cause`.
     pub wider: Option<&'static str>,
-    /// Whether healthy applications cause this failure, as with a lost compare-and-set. It raises
-    /// an alert only if almost no such attempt succeeds.
+    /// Whether healthy applications cause this failure, as with a lost compare-and-set. An expected
+    /// failure raises an alert only if almost all attempts fail.
     pub is_expected: bool,
 }
 
@@ -85,7 +86,8 @@ impl Reason {
     }
 }
 
-/// The party affected by a failure. Unknown or inapplicable fields are empty.
+/// The account, stream, consumer and client that a failure affects. Unknown or inapplicable fields
+/// are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AffectedParty {
     pub account: String,

@@ -1,12 +1,13 @@
-//! The failures of the last few minutes, with one row per reason and affected party.
+//! The failures of the last few minutes, with one row per reason and scope.
 //!
 //! Invariants:
 //!
 //! - Every failure is counted, both in a row and in its reason's total.
 //! - Clients cannot grow the table beyond its limit. When it is full, a failure goes into a row for
 //!   the whole account or, failing that, for the whole server.
-//! - An account with less than an equal share of the rows takes one from the account with the most.
-//! - Expected failures cannot crowd out all other rows.
+//! - An account with less than an equal share of the rows takes a row from the account with the
+//!   most.
+//! - Expected failures (those that healthy applications cause) cannot crowd out all other rows.
 
 use super::{AffectedParty, Failure, Reason, kept};
 use crate::clock::Now;
@@ -15,15 +16,16 @@ use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::time::Duration;
 
-/// A row counts failures in `STEPS` time buckets of `STEP_SECONDS` each.
+/// A row counts failures in `BUCKETS` time buckets of `BUCKET_SECONDS` each.
 const STEPS: usize = 10;
 const STEP_SECONDS: u64 = 30;
 
-/// How long failures count as recent. The effective window is up to one step shorter.
+/// How long failures count as recent. The effective window is up to one bucket shorter.
 pub const WINDOW: Duration = Duration::from_secs(STEPS as u64 * STEP_SECONDS);
 
-/// Maximum number of rows that name a stream or client. `ACCOUNT_ROWS_MAX` more may name only an
-/// account. A row takes about 0.5 KiB, or 4 KiB with the longest names.
+/// Maximum number of rows that name a stream or client. These are the *detailed* rows. Up to
+/// `ACCOUNT_ROWS_MAX` further rows name only an account. A row takes about 0.5 KiB, or 4 KiB with
+/// the longest names.
 const ROWS_MAX: usize = 256;
 const ACCOUNT_ROWS_MAX: usize = 128;
 
@@ -34,7 +36,7 @@ pub struct FailureTable {
     detailed: BTreeMap<String, usize>,
     /// Totals since startup.
     totals: BTreeMap<Reason, u64>,
-    /// The step in which old rows were last removed.
+    /// The time bucket in which old rows were last removed.
     swept_in: u64,
 }
 
@@ -64,9 +66,9 @@ impl RowKey {
 
 #[derive(Clone, Debug)]
 struct FailureRow {
-    /// The latest failure, without its party.
+    /// The latest failure, without its scope.
     last: Failure,
-    /// Counts, indexed by step number modulo `STEPS`.
+    /// Counts, indexed by bucket number modulo `BUCKETS`.
     steps: [u64; STEPS],
     /// The time of the first failure after a whole window without any.
     first_at: Now,
@@ -80,7 +82,7 @@ pub struct Recent {
     pub failure: Failure,
     pub first_at: Now,
     pub last_at: Now,
-    /// Number of 30-second steps in the window that had a failure.
+    /// Number of 30-second buckets in the window that had a failure.
     pub busy_steps: usize,
 }
 
@@ -92,7 +94,7 @@ fn place_of(step: u64) -> usize {
     usize::try_from(step % STEPS as u64).unwrap_or_default()
 }
 
-/// The first step of the window that ends now.
+/// The first bucket of the window that ends now.
 fn first_step(now: Now) -> u64 {
     (step_of(now) + 1).saturating_sub(STEPS as u64)
 }
@@ -106,6 +108,7 @@ impl FailureRow {
         if !self.is_recent(now) {
             self.first_at = now;
         }
+        // Clear the slots that are reused for the buckets since the last failure.
         for step in first_step(now).max(step_of(self.last_at) + 1)..=step_of(now) {
             self.steps[place_of(step)] = 0;
         }
@@ -177,6 +180,7 @@ impl FailureTable {
     }
 
     fn has_room(&self, key: &RowKey, max: usize) -> bool {
+        // Expected failures may fill only half of the rows.
         let share = 1 + usize::from(key.reason.is_expected);
         self.rows.len() < max / share || self.rows.contains_key(key)
     }
@@ -220,6 +224,7 @@ impl FailureTable {
         };
         let rows = self.rows.iter();
         let rows = rows.filter(|(key, _)| key.whom.account == *account && key.is_detailed());
+        // `false` sorts first, so expected failures are evicted first, and then the least recent.
         let least = rows.min_by_key(|(key, row)| (!key.reason.is_expected, row.last_at));
         let key = least.expect("the account has detailed rows").0.clone();
         *count -= 1;

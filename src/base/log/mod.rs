@@ -73,7 +73,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// Creates a line whose first `about.prefix` bytes name the connection.
+    /// Creates a line whose first `connection.prefix_len` bytes name the connection.
     pub fn about(about: About, text: String) -> Line {
         assert!(
             text.is_char_boundary(about.prefix),
@@ -153,7 +153,8 @@ impl ClientIdentity {
     }
 }
 
-/// The records of a shard's current turn, and the enabled levels.
+/// The records that a shard has produced in the current pass of its event loop, and the enabled
+/// levels.
 #[derive(Debug, Default)]
 pub struct Log {
     pub debug: bool,
@@ -176,8 +177,8 @@ impl Log {
     }
 
     /// Adds a rate-limited line, for events that a client can trigger a million times per second.
-    /// One line per key is logged each second, followed by the key and the number of suppressed
-    /// lines.
+    /// Only the first line per key is logged in each second. When the second ends, another line
+    /// reports the key and the number of suppressed lines.
     pub fn add_rate_limited(&mut self, now: Now, level: Level, key: &str, line: impl Into<Line>) {
         self.tell_repeats(now);
         if self.repeats.admits(now, level, key) {

@@ -4,11 +4,11 @@
 //!
 //! - Among identical lines, only the first in each second is logged. The number of repeats is
 //!   logged when the second ends.
-//! - Lines about a client are compared by their text. Per second, at most [`LINES_OF_ONE_MAX`]
+//! - Lines about a client are compared by their text. Per second, at most [`LINES_PER_CLIENT_MAX`]
 //!   distinct lines are logged per client, and [`LINES_MAX`] for all clients. A client that varies
 //!   its lines can therefore neither flood the log nor hide other lines.
 //! - Lines that are not about one client have keys chosen by the server, and a separate limit.
-//! - A second starts with its first line, so no timer runs while the log is quiet.
+//! - Each one-second period starts with its first line, so no timer runs while the log is quiet.
 
 use super::{About, Level, Line, Record};
 use crate::clock::Now;
@@ -16,7 +16,7 @@ use crate::ids::ClientNumber;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// As in nats-server.
+/// The rate limiting period, as in nats-server.
 const PERIOD: Duration = Duration::from_secs(1);
 /// Maximum distinct lines per second. Applies separately to lines about clients and to all others.
 const LINES_MAX: usize = 256;
@@ -28,7 +28,7 @@ const LINES_OF_ONE_MAX: usize = 32;
 pub(super) struct Repeats {
     /// When the second ends; `None` before its first line.
     ends: Option<Now>,
-    /// Lines about clients, keyed by text. `of_all` has the other lines, by key.
+    /// Lines about clients, keyed by text. `server_lines` has the other lines, by key.
     of_clients: BTreeMap<Box<str>, Seen>,
     of_all: BTreeMap<Box<str>, Seen>,
     clients: BTreeMap<ClientNumber, ClientLines>,
@@ -56,7 +56,8 @@ struct ClientLines {
 }
 
 impl Repeats {
-    /// Whether a line with this key may be logged now. Call [`Repeats::end`] first.
+    /// Counts a line with this key, and returns whether it may be logged now. Call
+    /// [`RateLimiter::finish_period`] first.
     pub(super) fn admits(&mut self, now: Now, level: Level, key: &str) -> bool {
         self.ends.get_or_insert_with(|| now.after(PERIOD));
         if let Some(seen) = self.of_all.get_mut(key) {
@@ -71,7 +72,8 @@ impl Repeats {
         false
     }
 
-    /// Whether a line about a client may be logged now. Call [`Repeats::end`] first.
+    /// Counts a line about a client, and returns whether it may be logged now. Call
+    /// [`RateLimiter::finish_period`] first.
     pub(super) fn admits_of_client(&mut self, now: Now, level: Level, line: &Line) -> bool {
         let Some(about) = &line.about else {
             return self.admits(now, level, line.text());

@@ -2,9 +2,9 @@
 //!
 //! *Control path* to build, *hot path* to query. A mapping has destinations with weights in
 //! percent. If the weights sum to less than 100, the remaining messages keep their subject. If the
-//! source is itself a destination, they are dropped instead, which is how message loss is
-//! simulated. Destinations for this server's cluster replace those without a cluster. Source:
-//! nats-server `accounts.go`.
+//! source is itself one of the destinations, the remaining messages are dropped instead, which is
+//! how message loss is simulated. Destinations for this server's cluster replace those without a
+//! cluster. Source: nats-server `accounts.go`.
 //!
 //! Invariant: literal mappings are tried first, and then patterns in insertion order. nats-server
 //! orders a configuration file's mappings randomly.
@@ -29,7 +29,8 @@ pub struct Mappings {
     patterns: Vec<Mapping>,
     /// The total length of the sources in `patterns`.
     pattern_bytes: usize,
-    /// The highest cost of any destination, in steps, for a subject of [`PRICED_BYTES`].
+    /// The highest cost of any destination, in steps of the shard's work budget, for a subject of
+    /// [`COST_UNIT_BYTES`].
     price_max: usize,
 }
 
@@ -61,7 +62,7 @@ pub enum Mapped {
 }
 
 /// A compiled destination. For a random number from 0 to 99, the first choice with a greater
-/// `below` wins.
+/// `threshold` wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Choice {
     below: u8,
@@ -69,8 +70,8 @@ struct Choice {
 }
 
 impl Mappings {
-    /// Adds a mapping, or replaces the one of this source. `cluster` is the name of the cluster
-    /// this server is in.
+    /// Adds a mapping, or replaces the existing mapping for `source`. `cluster` is the name of the
+    /// cluster this server is in.
     pub fn add(
         &mut self,
         source: &str,
@@ -138,6 +139,8 @@ impl Mapping {
             let transform = transform.map_err(MappingError::Transform)?;
             weighed.push((destination.bound(), destination.weight, transform));
         }
+        // Use the destinations for this server's cluster if there are any, and otherwise those
+        // without a cluster.
         let bound = cluster.filter(|_| weighed.iter().any(|(bound, ..)| *bound == cluster));
         weighed.retain(|(of, ..)| *of == bound);
         let total: u8 = weighed.iter().map(|(_, weight, _)| weight).sum();
@@ -180,7 +183,7 @@ impl Mapping {
         };
         // For a literal source, nats-server usually hashes an empty string in `{{partition(n)}}`,
         // because it has not tokenized the subject. The result is a constant either way, so use the
-        // same one.
+        // same constant.
         let subject = if self.literal { b"" } else { subject };
         // Drop an overlong result here, so that it appears in neither the log nor traces.
         let mapped = choice.map(|choice| choice.transform.rewrite(subject, random));
@@ -198,7 +201,8 @@ impl<'a> Destination<'a> {
     }
 }
 
-/// Checks the last destination against the others.
+/// Checks that the last destination is no duplicate, and that it keeps its cluster's total weight
+/// within 100.
 fn check_weights(destinations: &[Destination<'_>]) -> Result<(), MappingError> {
     let Some((last, others)) = destinations.split_last() else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Subjects of messages, and patterns of subscriptions. *Both paths.*
+//! Subjects of messages, and patterns of subscriptions. Used on both the hot path and the control
+//! path.
 //!
 //! The grammar is nats-server's (`sublist.go`). Dots separate tokens. The token `*` matches one
 //! token, and a final `>` matches one or more. A token may contain any other byte except
@@ -46,8 +47,9 @@ pub fn is_imported_reply(subject: &[u8]) -> bool {
 /// communicate.
 pub const REPLICATION_PREFIX: &str = "$NRG.TL.";
 
-/// Whether the servers of a JetStream cluster trust messages on `subject`. They cannot identify the
-/// sender across a link, so a client's own server must reject such a publish.
+/// Whether the servers of a JetStream cluster trust messages on `subject`. A server cannot identify
+/// the sender of a message that another server forwarded. The server that a client is connected to
+/// must therefore reject such a publish.
 #[inline]
 pub fn is_for_replication(subject: &[u8]) -> bool {
     subject.starts_with(REPLICATION_PREFIX.as_bytes())
@@ -141,7 +143,7 @@ impl<'a> Pattern<'a> {
     }
 
     /// Whether the pattern matches `subject`. Meant for one-off comparisons. Routing uses the
-    /// index.
+    /// subscription index instead.
     pub fn matches(self, subject: Subject<'_>) -> bool {
         let mut wanted = self.tokens();
         let mut given = subject.tokens();
@@ -179,7 +181,8 @@ pub fn tokens(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 fn has_no_empty_token(bytes: &[u8]) -> bool {
     if let Some(last) = bytes.last_chunk::<17>() {
-        // Branch-free, so that checking 16 pairs compiles to a few vector instructions.
+        // Check windows of 17 bytes, which hold 16 adjacent pairs. The check is branch-free, so
+        // that it compiles to a few vector instructions.
         let has_two_dots = |part: &[u8; 17]| {
             let is_pair = |at: usize| u8::from(part[at] == b'.') & u8::from(part[at + 1] == b'.');
             (0..16).fold(0, |any, at| any | is_pair(at)) != 0

@@ -19,6 +19,7 @@ pub fn prefix(account: Option<&str>) -> String {
 /// The subject that an orphaned request was sent to.
 pub fn original(subject: &[u8]) -> Option<&[u8]> {
     let rest = subject.strip_prefix(LISTENING.as_bytes())?;
+    // `rest` is `.ACCOUNT.SUBJECT`, so skip the empty first part and the account.
     rest.splitn(3, |byte| *byte == b'.').nth(2)
 }
 
@@ -26,6 +27,7 @@ pub fn original(subject: &[u8]) -> Option<&[u8]> {
 /// client's reply subject in its payload.
 pub fn is_for_leader(subject: &[u8]) -> bool {
     let rest = subject.strip_prefix(REPLICATION_PREFIX.as_bytes());
+    // The second token after the prefix must be `leader`.
     rest.and_then(|rest| rest.split(|byte| *byte == b'.').nth(1)) == Some(b"leader")
 }
 

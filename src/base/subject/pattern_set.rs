@@ -1,6 +1,6 @@
 //! A set of patterns, each of which applies to all subscriptions or to one queue group. Permissions
-//! are built from such sets. *Both paths*: queried once for each new subject of a connection, and
-//! for each new lookup result in `interest`.
+//! are built from such sets. A set is queried once for each new subject of a connection, and for
+//! each new lookup result in `interest`.
 //!
 //! Unlike the other pattern tries, this one is built at login and never removes a pattern, so it
 //! needs no owners, counts or free lists.
@@ -9,7 +9,7 @@
 //! may bring tens of thousands of tokens, so nodes have no allocations of their own: all tokens
 //! share one buffer and one hash table.
 //!
-//! A set does not know whether its members allow or deny.
+//! A set does not know whether its members (its patterns) allow or deny.
 
 use super::covers;
 use crate::budget::price;
@@ -67,10 +67,12 @@ struct Literal {
     end: u32,
 }
 
+/// The patterns that end at one place in the trie. `has_plain` means that one of them has no queue
+/// group.
 #[derive(Clone, Copy, Debug, Default)]
 struct Members {
     plain: bool,
-    /// The index of the members' queue group list in `queues`.
+    /// The index of the members' queue group list in `queue_lists`.
     queues: Option<u32>,
 }
 
@@ -182,8 +184,8 @@ impl PatternSet {
     }
 
     /// Whether a member covers all subjects of `pattern` for a subscription in `queue`, or for a
-    /// plain one if `queue` is empty. If any member with a queue group matches, only such members
-    /// decide for queue subscriptions.
+    /// plain one if `queue` is empty. For a queue subscription, members without a queue group are
+    /// ignored if any member with a queue group covers the pattern.
     pub fn covers(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let hits = self.hits(pattern, queue, WildcardMeaning::Pattern);
         if queue.is_empty() || !hits.has_queues {

@@ -1,4 +1,6 @@
-//! Server-side names for the inboxes of users with grants (docs/decisions/0048). *Hot path.*
+//! Server-side names for the inboxes of users with grants (Trunkline's per-user access rules,
+//! docs/decisions/0048). *Hot path.* The server *qualifies* such an inbox by inserting the user's
+//! name.
 //!
 //! ```text
 //! ann's client uses   _INBOX.4Kx9.1
@@ -30,7 +32,7 @@ impl UserInbox {
         (!subject.starts_with(&self.0)).then_some([&self.0, rest])
     }
 
-    /// [`UserInbox::parts`], concatenated.
+    /// `qualified_parts`, concatenated.
     pub fn qualified(&self, subject: &[u8]) -> Option<Vec<u8>> {
         self.parts(subject).map(|parts| parts.concat())
     }

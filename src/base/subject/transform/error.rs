@@ -12,7 +12,8 @@ pub struct TransformError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// An empty token, a `>` that is not last or only on one side, or a `*` in the destination.
+    /// The subject has an empty token or a `>` that is not last, only one of source and destination
+    /// ends in `>`, or the destination contains `*`.
     InvalidSubject,
     /// Whitespace, or an invalid subject.
     InvalidTransform,

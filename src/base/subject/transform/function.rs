@@ -2,8 +2,8 @@
 //! on.
 //!
 //! The grammar is nats-server's. If a token starts and ends with braces, nats-server searches it
-//! for `{{name(arguments)}}`, trying each name in turn, so `{{x{{wildcard(1)}}` is a wildcard. The
-//! first letter of each word in a name is case-insensitive.
+//! for `{{name(arguments)}}`, trying each name in turn. The call need not start the token, so
+//! `{{x{{wildcard(1)}}` is a wildcard. The first letter of each word in a name is case-insensitive.
 //!
 //! This module knows neither the source pattern nor which token a wildcard refers to.
 
@@ -84,7 +84,7 @@ pub(super) fn stands_for_wildcard(token: &str) -> bool {
             .is_some_and(|found| found.len() == 1 && !found[0].is_empty())
 }
 
-/// The function names, in search order.
+/// The function names, each split into its words, in search order.
 const NAMES: [(&[&str], FunctionName); 10] = [
     (&["wildcard"], FunctionName::Wildcard),
     (&["partition"], FunctionName::Partition),
@@ -158,7 +158,8 @@ impl FunctionName {
                 })
             }
             FunctionName::Random => match arguments {
-                // The remainder does not depend on the sign of the divisor.
+                // nats-server takes a random number modulo the bound. That remainder does not
+                // depend on the sign of the bound.
                 [bound] => Ok(Function::Random(count(bound)?.unsigned_abs())),
                 _ => Err(Reason::NotEnoughArguments),
             },

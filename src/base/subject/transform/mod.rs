@@ -9,8 +9,8 @@
 //! [`Transform::is_random`].
 //!
 //! As in nats-server, results are not validated. `{{split(1,-)}}` turns the token `-` into an empty
-//! token, and such a message reaches no subscription. Neither does a message whose result is too
-//! long for a subject. Such a result is truncated shortly after the limit.
+//! token, and such a message reaches no subscription. A message whose result is too long for a
+//! subject reaches no subscription either. Such a result is truncated shortly after the limit.
 
 mod error;
 mod function;
@@ -131,6 +131,7 @@ impl Transform {
 
     /// Whether the result for one subject can vary.
     pub fn is_random(&self) -> bool {
+        // With a bound below 2, the result is always 0.
         self.destination
             .iter()
             .any(|step| matches!(step, Step::Random(2..)))
@@ -139,7 +140,7 @@ impl Transform {
     /// The inverse transform. `None` if the destination has a function other than `wildcard`, omits
     /// a wildcard, or has one twice.
     ///
-    /// nats-server's is wrong for some orders of wildcards, such as `$2.$3.$1`.
+    /// nats-server's inverse is wrong for some orders of wildcards, such as `$2.$3.$1`.
     pub fn reverse(&self) -> Option<Transform> {
         let pieces = self.destination.iter().map(|step| match step {
             Step::Literal(text) => Some(Piece::Literal(text.clone())),
@@ -206,8 +207,8 @@ fn unknown_function(error: TransformError) -> Result<(), TransformError> {
 /// Whitespace as nats-server defines it. A subject may not contain any.
 pub(super) const SPACE: &[char] = &['\t', '\n', '\u{c}', '\r', ' '];
 
-/// Maximum number of times that a destination may read part of the subject. Each message pays for
-/// all reads without interruption. nats-server has no limit.
+/// Maximum number of times that a destination may read part of the subject. All reads for one
+/// message run without interruption. nats-server has no limit.
 const READS_MAX: usize = 256;
 
 /// Extra capacity for a result. Most results are about as long as the subject.
@@ -249,7 +250,7 @@ struct Compiler<'a> {
 }
 
 impl Compiler<'_> {
-    /// Compiles one token. `used` counts the wildcard references.
+    /// Compiles one token. `wildcard_uses` counts the wildcard references.
     fn step(&self, token: &str, used: &mut usize) -> Result<Step, TransformError> {
         let Some(function) = function::parse(token)? else {
             return Ok(Step::Literal(token.as_bytes().into()));

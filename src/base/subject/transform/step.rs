@@ -58,7 +58,7 @@ impl Step {
         random: &mut impl FnMut(u32) -> u32,
         result: &mut Vec<u8>,
     ) {
-        // A pattern may have fewer tokens than the source.
+        // A pattern that is being rewritten may have fewer tokens than the transform's source.
         let word = |position: &usize| words.get(*position).copied().unwrap_or_default();
         match self {
             Step::Literal(text) => result.extend_from_slice(text),
@@ -100,7 +100,7 @@ impl Step {
     }
 }
 
-/// Returns `length` if it is positive and shorter than `word`. Otherwise the function leaves the
+/// Returns `length` if it is positive and shorter than `token`. Otherwise the function leaves the
 /// token unchanged.
 fn inside(word: &[u8], length: i32) -> Option<usize> {
     let length = usize::try_from(length).ok()?;
@@ -153,7 +153,7 @@ fn write_split(result: &mut Vec<u8>, word: &[u8], delimiter: &[u8]) {
     }
 }
 
-/// The parts between delimiters. An empty delimiter splits the word into characters.
+/// The parts between delimiters. An empty delimiter splits the token into characters.
 fn split<'a>(word: &'a [u8], delimiter: &[u8]) -> Vec<&'a [u8]> {
     let mut parts = Vec::new();
     let mut rest = word;
