@@ -61,8 +61,8 @@ impl Description {
         command.render_help().to_string()
     }
 
-    /// Formats the error for rejected arguments: the mistake, if it is an unknown name, followed by
-    /// the usage.
+    /// Formats the error for rejected arguments: the problem, followed by the usage. An unknown
+    /// flag or subcommand is named, with a suggestion if there is one.
     pub(crate) fn refusal(&self, program: &str, words: &[String]) -> String {
         let (topic, name) = match self.command_among(words) {
             Some(command) => (command, format!("{} {}", self.name, command.name)),
@@ -156,7 +156,8 @@ pub(crate) fn server_flag(name: &'static str, row: &Row) -> Arg {
     if row.is_switch() {
         return switch(name, row.help);
     }
-    // Other characters are special in the completion scripts.
+    // Use the operand's name as the placeholder only if it consists of letters, because other
+    // characters are special in the completion scripts.
     let value = row.operand.trim_matches(['<', '>']).to_uppercase();
     let is_plain = value.bytes().all(|it| it.is_ascii_uppercase());
     let flag = option(name, if is_plain { &value } else { "VALUE" }, row.help);
@@ -172,7 +173,7 @@ pub(crate) fn server_flag(name: &'static str, row: &Row) -> Arg {
     one_of(flag, choices)
 }
 
-/// Restricts a flag's value to one of `words`. The flag's help text must list them.
+/// Restricts a flag's value to one of `choices`. The flag's help text must list them.
 pub(crate) fn one_of(flag: Arg, words: impl IntoIterator<Item = &'static str>) -> Arg {
     flag.value_parser(PossibleValuesParser::new(words))
         .hide_possible_values(true)

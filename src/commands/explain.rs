@@ -100,6 +100,7 @@ fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
     ))
 }
 
+/// In operator mode, loads the account that the user's JWT names into `settings`.
 fn load_account_of(user: &str, trust: &Arc<Trust>, settings: &mut Settings) -> Result<(), String> {
     let user = Token::user(user).map_err(|error| format!("the user's token: {error}"))?;
     let source = TokenSource::new(trust)?;

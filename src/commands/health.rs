@@ -62,6 +62,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
         Err(error) => {
             // The exit code reports the result even if the output is closed.
             let _ = error.print();
+            // `--help` also arrives as an error. It prints to standard output, and exits with 0.
             return u8::from(error.use_stderr());
         }
     };
@@ -104,8 +105,8 @@ fn options_of_running_server(identity: &Identity) -> Result<Options, String> {
     match (servers.next(), servers.next()) {
         (Some((_, Action::Run(options))), None) => Ok(*options),
         (Some((pid, Action::Configure(request))), None) => {
-            // Resolve relative paths as the server does. Only the server's user may follow this
-            // link.
+            // Change to the server's working directory, so that relative paths resolve the same
+            // way. This is best effort, because only the server's user may follow the link.
             let _ = std::env::set_current_dir(format!("/proc/{pid}/cwd"));
             match request.configure(&ServerSurroundings(pid)) {
                 Ok(configured) => Ok(configured.options),
@@ -154,8 +155,8 @@ fn check_server(options: &Options) -> Result<(), String> {
     check_client_port(&address, options).map_err(|error| format!("{address}: {error}"))
 }
 
-/// Returns the address at which this machine can reach a listener. A listener on the unspecified
-/// address also accepts IPv4.
+/// Returns the address at which this machine can reach a listener. For the unspecified address this
+/// is 127.0.0.1, because even a listener on `::` accepts IPv4.
 fn local_address(host: &str, port: u16) -> String {
     if host.is_empty() || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
         host_port(&Ipv4Addr::LOCALHOST.to_string(), port)

@@ -1,4 +1,5 @@
-//! `trunkline jwt`: displays and verifies tokens. *Control path*, outside the broker process.
+//! `trunkline jwt`: displays and verifies tokens (operator, account and user JWTs). *Control path*,
+//! outside the broker process.
 //!
 //! For a file that contains a secret key, such as a `.creds` file, only the token is shown.
 

@@ -84,7 +84,8 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
     exit_code(migrate(identity, words, say), say)
 }
 
-/// Returns the warning that `-t` prints if the server would reject the store at startup.
+/// Returns the warning that `-t` (the configuration check) prints if the server would reject the
+/// store at startup.
 pub fn warning(options: &Options) -> Option<String> {
     if let Err(refusal) = old_channels::check(options) {
         return Some(refusal);
@@ -98,6 +99,7 @@ pub fn warning(options: &Options) -> Option<String> {
     })
 }
 
+/// Converts the store of a stopped server. Returns `false` if something blocks the conversion.
 fn migrate(
     identity: &Identity,
     words: &[String],
@@ -177,6 +179,7 @@ fn misspelt_flag(program: &str, words: &[String]) -> Option<String> {
     let word = words
         .iter()
         .find(|word| flag_in(word).is_some_and(is_foreign))?;
+    // Continue only if the argument resembles a flag of this command.
     DESCRIPTION.similar_flag(word)?;
     Some(DESCRIPTION.refusal(program, std::slice::from_ref(word)))
 }

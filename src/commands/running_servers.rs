@@ -1,9 +1,9 @@
 //! Finds running server processes, for `--signal` and `health`. *Control path*, outside the broker
 //! process.
 //!
-//! nats-server uses `pgrep`, which also matches processes whose name merely contains its own. An
-//! exact name match is not enough here either, because `top` and the other commands run under the
-//! same name.
+//! nats-server uses `pgrep`, which also matches processes whose name merely contains `nats-server`.
+//! An exact name match is not enough here either, because `top` and the other commands run under
+//! the same name.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -26,9 +26,10 @@ pub(crate) struct RunningServer {
     pub(crate) action: Option<Action>,
 }
 
-/// Reads files as this process does, but environment variables from the server with this pid, since
-/// a start script may have set them. Only the server's user may read its environment, so other
-/// users fall back to their own.
+/// The environment in which to parse the configuration of the server with this pid. Files are read
+/// normally. Environment variables come from the server's process, since a start script may have
+/// set them. Only the server's user may read its environment, so other users fall back to their
+/// own.
 pub(crate) struct ServerSurroundings(pub(crate) i32);
 
 impl Surroundings for ServerSurroundings {
@@ -59,6 +60,8 @@ pub(crate) fn find(names: &[&str]) -> io::Result<Vec<RunningServer>> {
         return Ok(named);
     };
     let is_usual = names.iter().any(|name| USUAL_NAMES.contains(name));
+    // The fallback considers only pid 1 and, if a standard name was requested, processes with
+    // either standard name.
     let is_meant = |pid| pid == 1 || is_usual && USUAL_NAMES.iter().any(|it| is_named(pid, it));
     servers(|pid| is_meant(pid) && file_of(&pid.to_string()).as_ref() == Some(&own_file))
 }
@@ -86,6 +89,7 @@ fn as_server(pid: i32) -> Option<RunningServer> {
     let (identity, arguments) = Identity::from_command_line(&words);
     let action = parse_command_line(&identity, arguments, &ServerSurroundings(pid)).ok();
     let is_server = match &action {
+        // A command line that this version cannot parse counts as a server's.
         Some(Action::Run(_)) | None => true,
         Some(Action::Configure(request)) => !request.check_only,
         Some(_) => false,

@@ -1,9 +1,9 @@
-//! `--signal`: finds running servers and sends them a signal.
+//! `--os_signal`: finds running servers and sends them a signal.
 //!
-//! *Control path.* The error messages are nats-server's, extended with why a target is not a pid
-//! and with the OS error. Unlike nats-server, this rejects pid 0 and negative pids, which the
-//! kernel treats as process groups; accepts a newline in a pid file; and reports an error if a pid
-//! pattern matches no process.
+//! *Control path.* The error messages are nats-server's, but also include the OS error, and the
+//! reason why a target is not a pid. There are three more differences from nats-server. Pid 0 and
+//! negative pids are rejected, because the kernel treats them as process groups. A pid file may
+//! contain a newline. A pid pattern that matches no process is an error.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -98,7 +98,8 @@ fn choose(
     }
 }
 
-/// The value of `--signal`, or the content of the file that it names.
+/// The target of `--os_signal`: either the argument itself, or the content of the file that it
+/// names.
 struct Target {
     text: String,
     /// Where the text came from, for the error message.

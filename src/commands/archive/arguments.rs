@@ -16,7 +16,8 @@ pub(super) struct Arguments {
     pub(super) has_latest_acks: bool,
     pub(super) deployment: Option<u64>,
     pub(super) discarded: Vec<u64>,
-    /// The ids of losses to dismiss, and of vanished streams whose deletion is to be recorded.
+    /// The ids given with `--forget`. Each names either a recorded loss, which is dismissed, or a
+    /// vanished stream, whose deletion is then recorded.
     pub(super) forgotten: Vec<u64>,
 }
 

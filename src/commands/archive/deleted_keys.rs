@@ -1,5 +1,6 @@
-//! Restores the keys of a key-value bucket that were deleted after the time that all streams have
-//! reached.
+//! Undoes recent deletions in a key-value bucket during a restore. Streams are archived up to
+//! different times, and this concerns keys that were deleted after the latest time that all streams
+//! have reached.
 //!
 //! A key can be a job, which a worker deletes after publishing the result. If that result is not in
 //! the archive, the job must run again. So the key gets its last value back, and its later delete
@@ -21,8 +22,8 @@ pub(super) struct DeletedKeys {
 }
 
 impl DeletedKeys {
-    /// Finds the keys that are deleted in the last point up to `at`, but were not at `since`.
-    /// `last_then` is the stream's last sequence at `since`.
+    /// Finds the keys that were deleted after the time `since`, and are still deleted in the last
+    /// restore point up to `at`. `last_seq_at_since` is the stream's last sequence at `since`.
     pub(super) fn find(
         reader: &mut Reader<'_>,
         manifests: &[ManifestName],
@@ -31,6 +32,8 @@ impl DeletedKeys {
     ) -> Result<DeletedKeys, Error> {
         let is_late_marker = |message: &NewMessage<'_>| message.time > since && is_marker(message);
         let mut last_values = HashMap::new();
+        // First pass, over the messages after `since`: collect the keys whose last message is a
+        // late delete marker.
         let mut recent = last_point(reader, manifests, at)?;
         recent.inventory.alive.remove_range(..=last_then);
         reader.messages(manifests[0].stream, &recent, &mut |_, message| {
@@ -41,6 +44,7 @@ impl DeletedKeys {
             }
             Ok(())
         })?;
+        // Second pass: find the last message of each such key that is not a late delete marker.
         if !last_values.is_empty() {
             let mut point = last_point(reader, manifests, at)?;
             reader.messages_since(

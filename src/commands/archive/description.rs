@@ -114,6 +114,7 @@ fn common() -> Vec<Arg> {
     ]
 }
 
+/// Returns the arguments of the subcommands that read restore points.
 fn reading() -> Vec<Arg> {
     let at = "Use the last restore points up to this time [default: latest]";
     let bucket_at = "Read a versioned bucket as it was at this time";

@@ -11,8 +11,8 @@ use trunkline_disk::offline::copying::failure;
 use trunkline_disk::offline::staging::create_directories;
 
 const FOLDER: &str = "jetstream.downloads";
-/// The cache is abandoned below this much free space. It is far more than the unpacked size of the
-/// objects in flight.
+/// The cache is abandoned below this much free space. This margin is far more than the unpacked
+/// size of the objects in flight.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 #[derive(Debug)]
@@ -36,6 +36,7 @@ impl Downloads {
 
     /// Returns the directory if it holds anything for the next run. An empty directory is removed.
     pub(super) fn kept(&self) -> Option<&Path> {
+        // `remove_dir` fails on a directory that is not empty.
         let is_kept = fs::remove_dir(&self.path).is_err() && self.path.exists();
         is_kept.then_some(&self.path)
     }
@@ -46,6 +47,8 @@ impl Downloads {
         let _ = fs::remove_dir_all(&self.path);
     }
 
+    /// Returns whether the cache is still usable. If free space is low, deletes and disables the
+    /// cache.
     fn check_free_space(&self) -> bool {
         if self.has_given_up.load(Ordering::Relaxed) {
             return false;
@@ -69,7 +72,8 @@ impl Downloads {
 impl Cache for Downloads {
     fn get(&self, name: &str) -> Option<Vec<u8>> {
         let object = fs::read(self.file(name)).ok();
-        // Check the free space on reads too, since each object read makes the store grow.
+        // Check the free space on reads too, because the restore writes each object that it reads
+        // to the store, on the same disk.
         self.check_free_space();
         object
     }

@@ -22,7 +22,8 @@ use trunkline_os::clock::unix_seconds;
 const REQUEST_FILE: &str = "backup.json";
 const CONTENT_FILE: &str = "stream.arc.s2";
 
-/// Exports the stream `wanted`, given as `NAME` or `ACCOUNT/NAME`, to the directory `to`.
+/// Exports the stream `stream_name`, given as `NAME` or `ACCOUNT/NAME`, to the directory `dir`, as
+/// of its last restore point up to `at`. Returns whether the export is complete.
 pub(super) fn export(views: &Views, at: u64, wanted: &str, to: &Path) -> Result<bool, String> {
     if fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(format!("{} exists, and is not empty", to.display()));
@@ -83,7 +84,7 @@ pub(super) fn is_named(wanted: &str, account: &str, name: &str) -> bool {
 }
 
 /// Writes the backup, and returns the number of lost messages. The messages are read twice, because
-/// the format has their totals first.
+/// the backup starts with their totals.
 fn write_snapshot(
     reader: &mut Reader<'_>,
     number: u64,

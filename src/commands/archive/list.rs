@@ -9,6 +9,7 @@ use trunkline_archive::reader::Reader;
 use trunkline_archive::survey::{ArchiveStatus, Survey};
 use trunkline_base::cold::SortCold;
 
+/// Prints the table and the verdict. Returns whether every stream is complete.
 pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
     let deployment = &views.best;
     let mut reader = Reader::selective(deployment, spool()?);
@@ -62,8 +63,10 @@ pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
     verdict::report(views, &survey, &findings, &reader.faults)
 }
 
-/// Describes a fork and its writers. `claims` are the claims of the stores that were copied.
+/// Describes a fork: two copies of one store that have both written to the archive. `claims` are
+/// the forked stores' claims, which record which writer was active at what time.
 pub(super) fn show_fork<'a>(claims: impl Iterator<Item = &'a Claim>) {
+    // For each writer: the time of its first claim, the time of its last claim, and its id.
     let mut periods = BTreeMap::new();
     for claim in claims {
         periods

@@ -80,6 +80,8 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
                         false
                     })
             };
+            // Unlike `all`, `count` does not stop at the first incomplete deployment, so every one
+            // is shown.
             return Ok(ids.iter().filter(|id| !show(id)).count() == 0);
         }
         (ids, _) => {
@@ -121,6 +123,7 @@ fn verify_all(views: &Views, at: u64) -> Result<bool, String> {
     verdict::report(views, &survey, &findings, &faults)
 }
 
+/// Ends a fork, in which two copies of one store have written to the archive.
 fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
     let all = claims::list(deployment)?;
     if let Some(unknown) = discarded
@@ -136,8 +139,8 @@ fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Dismisses losses, and records vanished streams as deleted. Nothing is written unless every id is
-/// one of the two.
+/// Dismisses losses, and records vanished streams as deleted. Nothing is written unless every id
+/// names either a loss or a vanished stream.
 fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
     let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
     let archived = deployment.streams()?;
@@ -203,8 +206,8 @@ fn spool() -> Result<Box<dyn Spool>, String> {
     Ok(Box::new(file))
 }
 
-/// Formats a time in milliseconds. Rounds up, so that passing the text to `--at` includes the
-/// point.
+/// Formats a Unix time in nanoseconds with millisecond precision. Rounds up, so that passing a
+/// restore point's printed time to `--at` includes that point.
 fn format_time(nanos: u64) -> String {
     let time = jiff::Timestamp::from_millisecond(nanos.div_ceil(1_000_000).cast_signed());
     format!("{:.3}", time.unwrap_or_default())

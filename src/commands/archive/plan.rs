@@ -1,11 +1,12 @@
-//! Makes the restored streams consistent with each other, although their last points are from
-//! different times.
+//! Makes the restored streams consistent with each other, although their last restore points are
+//! from different times.
 //!
 //! Invariants
 //! - Each stream keeps all messages of its last point.
 //! - Consumers get their ack state as of a time that all streams have reached, and messages removed
 //!   by later acks are restored. So at worst, work is repeated.
-//! - No origin reuses a sequence that a mirror already has, or that a source would skip.
+//! - No origin (a stream that is mirrored or sourced) reuses a sequence that a mirror already has,
+//!   or that a source would skip.
 
 use super::format_time;
 use super::verdict::title;
@@ -46,6 +47,7 @@ pub(super) fn plan(
     let mut all = Definitions::new();
     for one in findings.iter().filter(|it| it.standing.is_restored()) {
         let mut stream = definition(&point_of(reader, one, at)?)?;
+        // The plan does not need the consumers or the service states.
         (stream.consumers, stream.sessions) = Default::default();
         all.insert((one.account.clone(), one.name.clone()), stream);
     }
@@ -81,8 +83,9 @@ pub(super) fn plan(
     Ok(plan)
 }
 
-/// Adds to the restore the streams with work (queues, or streams with consumers) that were deleted
-/// after `acks_at`, since the results of that work may be in no other stream.
+/// Brings back queues and streams with consumers that were deleted after `acks_at`. The results of
+/// processing their messages may be missing from the other restored streams, so that work must be
+/// repeatable.
 pub(super) fn undelete(
     reader: &mut Reader<'_>,
     findings: &mut [StreamFinding],
@@ -128,9 +131,11 @@ pub(super) fn undelete(
     Ok(())
 }
 
-/// Returns the time up to which a stream has the results of the other streams' work.
+/// Returns the time up to which a stream's archive is complete, and so contains the results of work
+/// from other streams. `None` if the stream does not limit that time.
 fn reached_by(one: &StreamFinding) -> Option<u64> {
     match one.standing {
+        // A time of 0 means that stored messages are lost, not the stream's latest changes.
         ArchiveStatus::Broken(0) => one.reached.as_ref().map(|it| it.time),
         ArchiveStatus::Whole(time)
         | ArchiveStatus::New(time)
@@ -160,6 +165,8 @@ fn root_of<'a>(all: &'a Definitions, mut key: &'a (String, String)) -> &'a (Stri
 }
 
 impl Plan {
+    /// Handles a stream that has copied further than its restored origin reaches. A source is
+    /// rewound to the origin's last sequence. For a mirror, only a warning is printed.
     fn reconcile_source(
         &mut self,
         all: &Definitions,
@@ -241,6 +248,7 @@ pub(super) fn save(point: &Point, log: &mut Log) {
     }
 }
 
+/// Decodes the stream's configuration and consumers from the states in a restore point.
 pub(super) fn definition(point: &Point) -> Result<PortableStream, String> {
     // An in-memory log keeps states only if it is replicated.
     let mut log = Log::in_memory(1, 0);

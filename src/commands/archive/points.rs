@@ -11,7 +11,8 @@ use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
 use trunkline_archive::survey::{ArchiveStatus, StreamFinding, Survey};
 
-/// The number of newest manifests whose deltas are read too.
+/// The number of newest manifests (full descriptions of a stream) for which the incremental points
+/// that follow them are read too.
 const DETAILED_MANIFESTS: usize = 3;
 
 #[derive(Clone, Copy)]
@@ -69,6 +70,7 @@ fn rows_of(reader: &mut Reader<'_>, one: &StreamFinding, at: u64) -> Result<Vec<
 
 /// Whether to show an item that has `distance` newer ones: 0 to 4, then 6, 8, 12, 16 and so on.
 fn is_sampled(distance: usize) -> bool {
+    // True for a power of two, or three times a power of two.
     distance == 0 || distance >> distance.trailing_zeros() <= 3
 }
 

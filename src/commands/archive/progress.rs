@@ -34,6 +34,8 @@ impl Progress {
     pub(super) fn add(&mut self, bytes: usize) {
         self.count += 1;
         self.bytes += bytes as u64;
+        // Check whenever the total crosses a multiple of `CLOCK_CHECK_BYTES`, and for empty items,
+        // which never cross one.
         let looks = bytes == 0 || self.bytes % CLOCK_CHECK_BYTES < bytes as u64;
         if looks && self.clock.now().since(self.shown_at) >= REPORT_INTERVAL {
             self.shown_at = self.clock.now();

@@ -4,7 +4,8 @@
 //! Invariants
 //! - An existing store is never replaced, and the new store is renamed into place only when it is
 //!   complete.
-//! - The new store has no claim, so its server starts a new deployment in the bucket.
+//! - The new store has no claim (a record that ties a store to an archived deployment), so its
+//!   server starts a new deployment in the bucket.
 
 use super::arguments::Arguments;
 use super::deleted_keys::DeletedKeys;
@@ -41,7 +42,7 @@ struct Restorer<'a> {
     at: u64,
     /// The deletion time of each deleted stream, keyed by stream number.
     deleted: BTreeMap<u64, u64>,
-    /// The checkpoints around `acks_at`, loaded on first use.
+    /// The checkpoints around `plan.acks_at`, loaded on first use.
     survey_of_acks: Option<Survey>,
     store: StoreDirectory,
     to: &'a Path,
@@ -149,6 +150,9 @@ fn write_store(
 }
 
 impl Restorer<'_> {
+    /// Writes one stream as of its last restore point. If that point is newer than `acks_at`, the
+    /// time that all streams have reached, its consumers are rewound to that time, and jobs
+    /// (messages removed by an ack or a deletion) that finished later are restored.
     fn write_stream(&mut self, one: &mut StreamFinding) -> Result<(), String> {
         let text = |(Failure::Stream(why) | Failure::Target(why))| why;
         let reader = &mut self.reader;
@@ -229,8 +233,8 @@ impl Restorer<'_> {
             ));
         }
         if let Some(earlier) = &earlier {
-            // Ignore the first point of a stream created later, because its acks are newer than
-            // `acks_at`.
+            // If the stream was created after `acks_at`, `earlier_point` is its first point. Ignore
+            // that point's consumer states, because their acks are too new.
             let is_young = then.is_none() && stream.created > Time::since_epoch(plan.began);
             let states = if is_young {
                 &BTreeMap::new()
@@ -239,8 +243,9 @@ impl Restorer<'_> {
             };
             self.rewound += rewind_consumers(&mut point.states, states, last_then, plan.moment());
         }
-        // A job that was added and removed between two points is in neither, and its result may be
-        // lost.
+        // A job that was added and removed between two restore points is in neither, and its result
+        // may be lost. If sequences are missing, lower the time up to which the stream counts as
+        // complete.
         if let (ArchiveStatus::Whole(until), true) = (one.standing, has_jobs_back)
             && last_then + later + 1 < point.next
         {

@@ -30,8 +30,9 @@ pub(super) fn show_left_out(findings: &[StreamFinding]) {
     }
 }
 
-/// Prints the errors, the gaps, the losses, and any fork that no discarded writer explains. Returns
-/// `true` if there are none.
+/// Prints the errors, the gaps, the losses, and any unresolved fork (two copies of one store that
+/// both wrote to the archive, neither of which was discarded). Returns `true` if there are none,
+/// and the checkpoints confirm that the archive is complete.
 pub(super) fn report(
     views: &Views,
     survey: &Survey,

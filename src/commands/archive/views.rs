@@ -1,7 +1,8 @@
-//! Finds the deployments in a bucket, and the best view of each.
+//! Finds the deployments in a bucket, and the best view of each. A deployment is the archive of one
+//! server or cluster, and a view is a choice of object versions to read.
 //!
-//! A versioned bucket retains deleted and overwritten objects. They are used if that restores at
-//! least as much as the current objects do.
+//! A versioned bucket retains deleted and overwritten objects. Those earlier versions are used if
+//! they restore at least as much as the current objects do.
 
 use super::arguments::{Arguments, Command};
 use super::export::is_named;
@@ -29,6 +30,7 @@ pub(super) struct Source<'a> {
     /// The view that ignores delete markers. `None` unless the bucket is versioned and the command
     /// may use that view.
     undeleted: Option<Arc<dyn Bucket>>,
+    /// The ids of the selected deployments.
     pub(super) ids: Vec<u64>,
 }
 
@@ -38,7 +40,8 @@ pub(super) struct Views {
     pub(super) best: Deployment,
     /// The command-line options that select this deployment, for use in suggested commands.
     pub(super) options: String,
-    /// Restore points before this time are retained only because of a loss.
+    /// The start of the configured history. Restore points before this time are retained only
+    /// because of a loss.
     pub(super) horizon: u64,
 }
 
@@ -78,7 +81,8 @@ impl<'a> Source<'a> {
         };
         let is_wanted = |id: &u64| arguments.deployment.is_none_or(|wanted| wanted == *id);
         ids.retain(is_wanted);
-        // A deployment that an operator deleted stays hidden as long as another one exists.
+        // Look for deleted deployments only if no current one exists, or with `--bucket-at`. So a
+        // deployment that an operator deleted on purpose stays hidden.
         if has_versions && (ids.is_empty() || arguments.bucket_at.is_some()) {
             first.view = arguments.bucket_at.map_or(View::Undeleted, View::At);
             ids = Deployment::all(&first)?;

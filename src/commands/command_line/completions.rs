@@ -1,8 +1,9 @@
 //! `trunkline completions SHELL`: prints a shell completion script.
 //!
-//! `clap_complete` generates the script from the command descriptions and the option table. It does
-//! not support flags such as `-js`, with one dash and several letters. These are given a long name
-//! with a marker, which is replaced in the generated script.
+//! `clap_complete` generates the script from the command descriptions and the option table. That
+//! crate does not support flags such as `-js`, with one dash and several letters. Such a flag is
+//! declared as a long flag with a marker prefix. In the generated script, the marker is then
+//! rewritten to the one-dash form.
 
 use super::{descriptions, help};
 use crate::description::{Description, server_flag};
@@ -83,8 +84,9 @@ _trunkline_without_early_flags() {
 complete -F _trunkline_without_early_flags -o bashdefault -o default trunkline
 "#;
 
-/// Appended to the fish script, to replace clap's function of the same name, which gives up at a
-/// flag such as `-js`. If the line has a command, the function must print it and fail.
+/// Appended to the fish script, to override clap's `__fish_trunkline_needs_command`, which gives up
+/// at a flag such as `-js`. If the command line already has a command, the function must print that
+/// command and return 1.
 const FISH_ENDING: &str = r#"
 function __fish_trunkline_needs_command
     set -l words (commandline -opc)

@@ -1,8 +1,9 @@
 //! The table of the program's commands, and dispatch by name. *Control path*, outside the broker
 //! process.
 //!
-//! A new command needs an entry in `COMMANDS`. That adds it to the help, the suggestions and the
-//! completions, and a test then requires a paragraph for it in the manual page.
+//! A new command needs an entry in `COMMANDS`. The entry adds the command to the help, the
+//! suggestions and the completions. A test then requires the manual page to have a paragraph about
+//! it.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -28,7 +29,8 @@ type Run = fn(&Identity, &[String]) -> u8;
 
 /// All commands, in the order that the help lists them.
 const COMMANDS: &[(&Description, Option<Run>)] = &[
-    // `doctor` takes the server's flags, so `parse_command_line` parses it as a separate action.
+    // `doctor` has no entry point here. It takes the server's flags, so `parse_command_line` parses
+    // it as a separate action.
     (&doctor::DESCRIPTION, None),
     (&health::DESCRIPTION, Some(health::run)),
     (&top::DESCRIPTION, Some(|_, words| top::run(words))),

@@ -1,7 +1,7 @@
 //! Suggests a command, a file, a signal or a flag for an unrecognized command.
 //!
-//! The message starts like nats-server's. When the program runs as `nats-server`, it is identical
-//! unless there is a suggestion.
+//! The message starts like nats-server's. When the program runs as `nats-server`, the whole message
+//! is identical to nats-server's, unless there is a suggestion.
 
 use super::descriptions;
 use std::path::Path;
@@ -53,7 +53,8 @@ fn signal(word: &str) -> Option<String> {
         .into_iter()
         .find(|it| it.name() == word)?
     {
-        // `--signal stop` kills the server, which is more drastic than the word suggests.
+        // Suggest a graceful shutdown instead, because `--signal stop` kills the server, which is
+        // more drastic than the word suggests.
         SignalCommand::Stop => SignalCommand::Term,
         signal => signal,
     };

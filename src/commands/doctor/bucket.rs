@@ -1,5 +1,5 @@
 //! Checks the archive's bucket: writes, reads, lists and deletes one object under its prefix, and
-//! checks that the key opens the existing archive.
+//! checks that the configured encryption key opens the existing archive.
 
 use crate::migrate::configure;
 use crate::output::show_line;
@@ -17,7 +17,8 @@ use trunkline_server::archive::s3::S3Bucket;
 
 /// Runs the check. Returns `None` if the configuration file has no archive.
 pub(super) fn examine(identity: &Identity, config: &str) -> Option<Finding> {
-    // An invalid file is not a finding, because validating it is the job of `-t`.
+    // An invalid configuration file does not fail the check, because validating it is the job of
+    // `-t`.
     let options = configure(identity, &["-c".to_owned(), config.to_owned()]);
     let options = options
         .inspect_err(|why| {
@@ -65,7 +66,8 @@ fn try_bucket(bucket: &S3Bucket, options: &Archive) -> Result<String, String> {
     }
 }
 
-/// Fails if the bucket has deployments, and the key opens none of them.
+/// Fails if the bucket has deployments (archives of a server or cluster), and the key opens none of
+/// them.
 fn try_key(bucket: Arc<dyn Bucket>, options: &Archive) -> Result<(), String> {
     let key = options.key.as_ref().map(Secret::expose);
     let mut result = Ok(());

@@ -21,7 +21,8 @@ const FLUSHES: u64 = 1000;
 const WAL_WRITES: u64 = 256;
 const FLUSHING_MAX: Duration = Duration::from_secs(3);
 
-/// The data written before each measured fsync. It is the size of a small commit batch.
+/// The data written before each measured fsync. It is the size of a small commit batch (the changes
+/// that a stream syncs at once).
 const BLOCK: [u8; 4096] = [b'x'; 4096];
 
 /// Maximum bytes and time for the bandwidth measurement.
@@ -103,6 +104,7 @@ fn examine_wal(directory: &Path) -> io::Result<Finding> {
     let path = directory.join(format!("trunkline-doctor-wal-{}", std::process::id()));
     let file = WalFile::make(&path, WAL_WRITES * BLOCK.len() as u64)?;
     fs::remove_file(path)?;
+    // Direct I/O needs an aligned buffer, so cut an aligned block out of two.
     let buffer = BLOCK.repeat(2);
     let address = buffer.as_ptr().addr();
     let block = &buffer[address.next_multiple_of(BLOCK.len()) - address..][..BLOCK.len()];
@@ -145,7 +147,7 @@ impl Scratch {
     /// Writes and fsyncs small blocks sequentially, as streams do. Returns the duration of each.
     fn flush(&self) -> io::Result<Vec<Duration>> {
         // Preallocate as streams do, since otherwise each fsync would also write metadata. Not all
-        // file systems support it.
+        // file systems support preallocation, so an error is ignored.
         let length = FLUSHES * BLOCK.len() as u64;
         let _ = rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, length);
         self.file.sync_all()?;
@@ -204,6 +206,7 @@ impl Mount {
             let Some((place, file_system)) = line.split_once(" - ") else {
                 continue;
             };
+            // The fifth field is the mount point, in which a space is escaped as `\040`.
             let point = place.split(' ').nth(4)?.replace("\\040", " ");
             let mut words = file_system.split(' ');
             let mut word = || words.next().unwrap_or_default().to_owned();

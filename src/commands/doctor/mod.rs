@@ -45,7 +45,8 @@ fn arguments() -> Vec<Arg> {
     flags
 }
 
-/// Checks the hard limit on file descriptors, to which the server raises its soft limit.
+/// Returns a finding if the file descriptor limit is too low. Only the hard limit matters, because
+/// the server raises its soft limit to that.
 fn too_few_descriptors() -> Option<Finding> {
     let limit = getrlimit(Resource::Nofile).maximum;
     let limit = limit.filter(|limit| *limit < DESCRIPTORS_MIN)?;

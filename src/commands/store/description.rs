@@ -107,8 +107,8 @@ pub(crate) const DESCRIPTION: Description = Description {
     ],
 };
 
-/// The flags common to all conversions. `Transfer::from_words` parses these and the next two
-/// groups.
+/// The flags common to all conversions. `Conversion::from_args` parses these, as well as
+/// `streaming_flags` and `domain_flag`.
 pub(crate) fn transfer_flags() -> Vec<Arg> {
     vec![
         switch(

@@ -28,7 +28,8 @@ pub fn run(
     exit_code(result, say)
 }
 
-/// Converts a command's result to its exit code, passing any error to `say`.
+/// Converts a command's result to its exit code (0 for `Ok(true)`, 1 for `Ok(false)`, 2 for an
+/// error), passing any error to `report`.
 pub fn exit_code(result: Result<bool, String>, say: &mut dyn FnMut(&str)) -> u8 {
     match result {
         Ok(true) => 0,

@@ -18,6 +18,7 @@ pub(super) fn page(height: u16) -> usize {
 /// Returns the number of lines above the table rows: the server summary, the history and the column
 /// titles.
 fn lines_above(height: u16) -> u16 {
+    // The sparklines take 3 lines.
     if has_history(height) { 8 + 3 } else { 8 }
 }
 
@@ -59,6 +60,7 @@ fn server_lines(state: &State, input: &Input, screen: Rect) -> Vec<Line<'static>
     let has_slow = state
         .server()
         .is_some_and(|server| server.slow_consumers > 0);
+    // Line 2 of the summary shows the load, including the slow consumer count.
     if let (true, Some(load)) = (has_slow, lines.get_mut(2)) {
         *load = std::mem::take(load).style(Style::new().fg(Color::Yellow));
     }

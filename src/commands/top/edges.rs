@@ -24,6 +24,7 @@ pub(super) struct Leafz {
 #[serde(default)]
 struct Leaf {
     id: u64,
+    /// Whether the monitored server is the leaf node of this link, so that the peer is its hub.
     is_spoke: bool,
     pending_size: u64,
     #[serde(flatten)]
@@ -46,7 +47,7 @@ struct Gateway {
     connection: Connection,
 }
 
-/// A remote or a gateway that is not connected. Only Trunkline reports these.
+/// A leaf node remote or a gateway that is not connected. Only Trunkline reports these.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 struct Down {
@@ -176,6 +177,8 @@ impl EdgeRow {
     }
 }
 
+/// Each column has a title, a maximum width if it holds text, a rank that decides which columns are
+/// dropped on a narrow screen, and a cell formatter.
 pub(super) const COLUMNS: &[Column<EdgeRow>] = &[
     text("KIND", 11, 0, |row, _| row.kind.to_owned()),
     text("NAME", 24, 1, |row, _| row.name.clone()),

@@ -160,15 +160,16 @@ impl Reader {
         })
     }
 
-    /// Fetches one of the console's lists, or nothing on error. Without it, `/jsz` still provides
-    /// this server's own alerts.
+    /// Fetches one of the console's lists, or an empty list on error. Even then, `/jsz` still
+    /// provides this server's own alerts.
     fn console_list<T: DeserializeOwned>(&self, of: &str) -> Vec<T> {
         let list = self.page::<Listed<T>>(&format!("/dashboard/list?of={of}&limit=1000"));
         list.map(|list| list.rows).unwrap_or_default()
     }
 
     fn page<T: DeserializeOwned>(&self, page: &str) -> Result<T, String> {
-        // With `strict_compatibility`, Trunkline includes its own fields only on request.
+        // Append `trunkline=1`, because with `strict_compatibility`, Trunkline includes its own
+        // fields only on request.
         let separator = if page.contains('?') { '&' } else { '?' };
         let url = format!("{}{page}{separator}trunkline=1", self.base);
         let failed = |error: ureq::Error| why(&error, &self.base);
@@ -184,7 +185,8 @@ impl Reader {
                 let name = page.split_once('?').map_or(page, |(name, _)| name);
                 format!("{name} is not a NATS monitoring response: {error}")
             }),
-            // nats-server, Trunkline and most proxies mention HTTPS in this error.
+            // nats-server, Trunkline and most proxies mention HTTPS when they reject a plain HTTP
+            // request on a TLS port.
             400 if memchr::memmem::find(&text, b"HTTPS").is_some() => {
                 Err(format!("the port uses TLS; try {}", with_tls(&self.base)))
             }

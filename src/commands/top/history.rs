@@ -98,6 +98,7 @@ impl History {
         let end = column(last.until).max(column(last.since) + 1);
         for point in self.points.iter().rev() {
             let begin = column(point.since);
+            // `newest` and `oldest` count columns back from the right edge.
             let newest = end - column(point.until).clamp(begin + 1, end);
             if newest >= count {
                 break;
@@ -131,9 +132,9 @@ const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█']
 
 /// The number of lines that [`History::lines`] returns.
 pub(super) const LINES: usize = 3;
-/// `  Bytes/Sec  `
+/// The width of the label before a sparkline, such as `Bytes/Sec`, with its padding.
 const LABEL_WIDTH: usize = 13;
-/// `  max 999.9K`
+/// The width of the peak value after a sparkline, such as `max 999.9K`, with its padding.
 const PEAK_WIDTH: usize = 12;
 
 #[cfg(test)]

@@ -38,8 +38,8 @@ pub(super) enum Outcome {
 const TYPED_MAX: usize = 16;
 
 impl Input {
-    /// Handles a key press. `page` is the number of table rows that fit on the screen, and `rows`
-    /// is the total.
+    /// Handles a key press. `page_rows` is the number of table rows that fit on the screen, and
+    /// `total_rows` is the number of rows in the table.
     pub(super) fn press(
         &mut self,
         key: KeyEvent,

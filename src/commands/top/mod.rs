@@ -84,7 +84,8 @@ fn start(request: &Request) -> Result<(), String> {
     }
 }
 
-/// Writes `rounds` snapshots. The first one needs two samples, because rates are differences.
+/// Writes `snapshot_count` snapshots. The first one needs two samples, because rates are
+/// differences.
 fn write(mut state: State, fetcher: &Fetcher, rounds: u32, output: &Output) -> Result<(), String> {
     let address = state.address.clone();
     let sample = || {

@@ -1,7 +1,7 @@
 //! Reverse DNS lookups on worker threads, because a name server may take seconds to respond.
 //!
-//! - Each address is looked up once, whatever the outcome, up to [`NAMES_MAX`] addresses. The rest
-//!   stay numeric.
+//! - Each address is looked up once, whatever the outcome, up to [`NAMES_MAX`] addresses. Further
+//!   addresses are shown without a name.
 //! - An address's owner controls its name, so names are sanitized for the terminal.
 
 use super::sample::printable;
@@ -15,7 +15,7 @@ use std::time::Duration;
 /// Number of lookup threads. A lookup that hangs delays only the addresses assigned to its thread.
 const WORKERS: usize = 8;
 const NAMES_MAX: usize = 100_000;
-/// How long a snapshot waits for each further name.
+/// How long `resolve_all` waits for each further name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 type LookUp = fn(&IpAddr) -> Option<String>;
@@ -94,7 +94,7 @@ impl Names {
             let Some(worker) = self.known.len().checked_rem(self.workers.len()) else {
                 return;
             };
-            // A worker runs as long as its sender exists.
+            // Sending cannot fail, because a worker runs as long as its sender exists.
             let _ = self.workers[worker].send(address);
             self.pending += 1;
         }

@@ -30,8 +30,8 @@ impl Group {
         }
     }
 
-    /// Returns the lag of the slowest replica, in entries. `server` knows it only if it is the
-    /// leader.
+    /// Returns the lag of the slowest replica, in entries. Returns `None` unless `server`, the
+    /// monitored server, is the leader, because only the leader knows the lags.
     pub(super) fn lag(&self, server: &str) -> Option<u64> {
         let lags = self.replicas.iter().map(|one| one.lag);
         lags.max().filter(|_| self.leader == server)

@@ -271,7 +271,8 @@ fn base_of_url(url: &str) -> Result<String, ParseError> {
     }
     let authority = uri.authority().ok_or_else(|| mistake("it has no host"))?;
     if authority.as_str().contains('@') {
-        // `top` shows the URL on the screen, and monitoring ports have no passwords.
+        // Reject credentials, because `top` shows the URL on the screen, and monitoring ports have
+        // no passwords.
         return Err(ParseError::Mistake(
             "error: invalid URL: it must not have a user or a password".to_owned(),
         ));
@@ -285,6 +286,7 @@ fn base_of_url(url: &str) -> Result<String, ParseError> {
     if uri.query().is_some() {
         return Err(mistake("it must not have a query"));
     }
+    // Add the default port only to a bare host name, without a scheme, port or path.
     let has_port = uri.port().is_some() || uri.scheme_str() == Some("https");
     if has_port || uri.path().len() > 1 || url.contains("://") {
         return Ok(whole.to_owned());

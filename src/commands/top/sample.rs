@@ -10,7 +10,8 @@ use super::streams::Streams;
 use serde::{Deserialize, Deserializer};
 use std::time::Duration;
 
-/// The fetched pages and their timestamp. Only one of the lists is populated.
+/// The fetched pages and their timestamp. Only one of `connections`, `streams` and `edges` (leaf
+/// nodes and gateways) is populated, depending on the current view.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Sample {
     /// The time since `top` started.
@@ -107,6 +108,7 @@ pub(super) struct Traffic {
     pub(super) out_bytes: u64,
 }
 
+/// Deserializes an optional string, and sanitizes it.
 pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text: Option<String> = Option::deserialize(deserializer)?;
     Ok(printable(text.unwrap_or_default()))

@@ -21,7 +21,7 @@ use std::time::Duration;
 /// Poll timeout, which bounds the delay before a sample or a signal is noticed.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// Shows the server until the user quits, or for `rounds` samples.
+/// Shows the server until the user quits, or until `rounds_left` samples have been shown.
 pub(super) fn show(state: State, fetcher: &Fetcher, rounds: Option<u32>) -> Result<(), String> {
     let failed = |error: io::Error| format!("cannot use the terminal: {error}");
     let is_stopped = Arc::new(AtomicBool::new(false));
@@ -67,7 +67,8 @@ impl View {
         is_stopped: &AtomicBool,
     ) -> io::Result<()> {
         let mut is_stale = true;
-        // One read from the terminal may return several keys, so do not wait after an event.
+        // The timeout drops to zero after each event, because one read from the terminal may have
+        // returned several keys.
         let mut wait = POLL_EVERY;
         let mut awaited = PollFlags::IN;
         while !is_stopped.load(Ordering::Relaxed) {
@@ -105,8 +106,9 @@ impl View {
                 wait = Duration::ZERO;
             }
             let has_event = event::poll(wait)?;
-            // `crossterm` reads a key that arrived with a resize only when the next key arrives.
-            // Until then the terminal stays readable, so stop polling for input to avoid spinning.
+            // If a key arrives together with a resize, `crossterm` does not read it until the next
+            // key arrives. Until then the terminal stays readable, so stop polling for input to
+            // avoid spinning.
             awaited = if ready.contains(PollFlags::IN) && !has_event {
                 PollFlags::empty()
             } else {
@@ -138,8 +140,9 @@ impl View {
     }
 }
 
-/// Polls the terminal for `awaited` events, a hangup or a signal, for at most `wait`. Left to
-/// itself, `crossterm` would read from a hung-up terminal forever, with no way to stop it.
+/// Polls the terminal for `interest` events, a hangup or a signal, for at most `max_wait`. This is
+/// needed because `crossterm` would otherwise read from a hung-up terminal forever, with no way to
+/// stop it.
 fn poll_terminal(awaited: PollFlags, wait: Duration) -> io::Result<PollFlags> {
     let stdin = io::stdin();
     let mut terminal = [PollFd::new(&stdin, awaited)];

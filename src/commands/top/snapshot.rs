@@ -67,8 +67,8 @@ fn without_formula(text: &str) -> Cow<'_, str> {
 }
 
 fn delimited(cells: &[impl AsRef<str>], delimiter: &str) -> String {
-    // Quote on any character of the delimiter: part of a multi-character delimiter at the edge of a
-    // cell would shift the cell boundary.
+    // Quote a cell that contains any character of the delimiter. Otherwise, part of a
+    // multi-character delimiter at the cell's edge would shift the cell boundary.
     let is_special = |one: char| matches!(one, '"' | '\n' | '\r') || delimiter.contains(one);
     let quoted = |cell: &str| {
         if !cell.contains(is_special) {

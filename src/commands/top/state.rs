@@ -101,7 +101,8 @@ impl SortKey {
     /// Returns the sort order to request from the server.
     pub(super) fn of_server(self) -> &'static str {
         match self {
-            // The most recently active connections are the likeliest to be active now.
+            // Servers cannot sort by rate. Request the most recently active connections, which are
+            // the likeliest to have traffic now.
             SortKey::Rate => SortKey::Last.name(),
             key => key.name(),
         }
@@ -143,7 +144,7 @@ impl Rates {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Row {
     pub(super) connection: Connection,
-    /// Known from the second sample on.
+    /// `None` until the connection has appeared in two samples.
     pub(super) rates: Option<Rates>,
     pub(super) host_name: Option<Rc<str>>,
 }
@@ -254,6 +255,7 @@ impl State {
         }
         self.edges = edges;
         if self.options.sort == SortKey::Rate {
+            // Rows without a rate sort last.
             let rate = |row: &Row| row.rates.map_or(-1.0, Rates::msgs);
             self.rows
                 .sort_cold_by(|left, right| rate(right).total_cmp(&rate(left)));
@@ -273,7 +275,8 @@ impl State {
     fn counts(&self) -> Option<Counts> {
         let server = self.server.as_ref()?;
         let identified = |row: &Row| (row.connection.cid, row.connection.traffic);
-        // Links get their ids from the same sequence as connections.
+        // Leaf node and gateway links can share the map, because they get their ids from the same
+        // sequence as connections.
         let links = self.edges.rows.iter().filter_map(EdgeRow::traffic);
         Some(Counts {
             at: self.at,

@@ -55,6 +55,7 @@ struct Stream {
     consumers: Vec<Consumer>,
     /// Alerts by consumer name. The stream's own alert has an empty name. nats-server reports none.
     troubles: HashMap<String, Trouble>,
+    /// The stream's account of lost messages. Only Trunkline reports it.
     ledger: Option<Ledger>,
     consumer_ledgers: HashMap<String, Ledger>,
 }
@@ -116,10 +117,11 @@ pub(super) struct StreamRow {
     key: Key,
     /// Messages that the stream has stored, or the consumer has delivered, since it was created.
     moved: u64,
-    /// The rate of `moved` per second, known from the second sample on.
+    /// The growth of `total_messages` per second, known from the second sample on.
     rate: Option<f64>,
     messages: Option<u64>,
     bytes: Option<u64>,
+    /// A consumer's undelivered messages.
     lag: Option<u64>,
     unacked: Option<u64>,
     redelivered: Option<u64>,
@@ -175,7 +177,8 @@ impl Streams {
         }
         // nats-server lists streams in random order.
         rows.sort_cold_by(|left, right| left.key.cmp(&right.key));
-        // Apply the worst alert of a row last, so that it wins.
+        // Move each alert that concerns a row into that row, and keep the others. Iterate in
+        // reverse, so that a row's worst alert is applied last and wins.
         self.troubles.reverse();
         self.troubles.retain(|trouble| {
             let key = trouble.key();
@@ -214,8 +217,8 @@ impl StreamRow {
         (self.key.clone(), self.moved)
     }
 
-    /// Computes the rate from the counts of `seconds` ago. A lower count means that the stream or
-    /// consumer was recreated.
+    /// Computes the rate from `before`, the counts taken `seconds` ago. If the count has dropped,
+    /// the stream or consumer was recreated, and there is no rate.
     pub(super) fn set_rate(&mut self, before: &MessageCounts, seconds: f64) {
         let before = before.get(&self.key);
         let moved = before.and_then(|before| self.moved.checked_sub(*before));

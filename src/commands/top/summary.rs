@@ -57,8 +57,8 @@ pub(super) fn server(state: &State) -> Vec<String> {
     ]
 }
 
-/// Formats the line between the summary and the table, which lists the alerts that belong to no
-/// row.
+/// Formats the line between the summary and the table, which lists the alerts that concern none of
+/// the listed streams and consumers.
 pub(super) fn unassigned_alerts(state: &State) -> String {
     troubles::line(&state.stream_totals().troubles)
 }

@@ -228,7 +228,8 @@ impl Table {
         self.columns.iter().enumerate().map(width_of).collect()
     }
 
-    /// Drops columns (sets them to `None`) until the rest fit. The first column always stays.
+    /// Drops columns (sets them to `None`) until the rest fit. A column with a `drop_rank` of 0
+    /// always stays.
     fn fit(&self, widths: &mut [Option<usize>], width: usize) {
         let wanted = widths.to_vec();
         for (column, width) in self.columns.iter().zip(&mut *widths) {
@@ -244,6 +245,7 @@ impl Table {
                 _ => break,
             }
         }
+        // Give the remaining width to the elastic column, which was shrunk to its title above.
         let mut left = width.saturating_sub(taken(widths));
         for (shown, wanted) in widths.iter_mut().zip(wanted) {
             if let (Some(shown), Some(wanted)) = (shown, wanted) {

@@ -52,8 +52,8 @@ struct Flushes {
 }
 
 impl Trouble {
-    /// Whether to display the alert. Hidden notices are silenced alerts, or consequences of a
-    /// planned restart.
+    /// Whether to display the alert. Of the notices, only restarts and lame duck mode are shown.
+    /// The other notices are silenced alerts, or consequences of a planned restart.
     pub(super) fn is_shown(&self) -> bool {
         self.level != "notice" || ["restart", "lame_duck"].contains(&&*self.kind)
     }
