@@ -1,6 +1,7 @@
-//! The `jetstream.archive` block: the location and retention of the continuous archive.
+//! The `jetstream.archive` block: the location and retention of the archive, a continuous copy of
+//! the streams in an object store.
 //!
-//! *Control path.* Pure. See `docs/operating/backups.md`.
+//! *Control path.* No I/O. See `docs/operating/backups.md`.
 
 use crate::model::Secret;
 use std::path::PathBuf;

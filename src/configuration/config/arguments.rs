@@ -1,6 +1,6 @@
 //! Constructors for the clap arguments of the program's commands.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use clap::{Arg, ArgAction, ValueHint};
 
@@ -14,7 +14,7 @@ pub fn option(name: &str, value: &str, help: impl Into<String>) -> Arg {
     with_value(named(name).help(help.into()), value)
 }
 
-/// A positional argument, shown as `value` in the help.
+/// A positional argument, shown as `value_name` in the help.
 pub fn operand(name: &'static str, value: &str, help: &'static str) -> Arg {
     let operand = with_value(Arg::new(name).help(help), value);
     match operand.get_value_hint() {

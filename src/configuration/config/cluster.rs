@@ -1,8 +1,8 @@
 //! Cluster options.
 //!
-//! *Control path.* Pure. `config::file` parses the block, and `cluster` and `peering` use the
-//! result. Names and defaults are nats-server's (`opts.go`), except for the last three fields of
-//! [`Cluster`].
+//! *Control path.* No I/O. `config::file` parses the block, and the modules `cluster` and `peering`
+//! use the result. Names and defaults are nats-server's (`opts.go`), except for `max_pending`,
+//! `max_interest` and `awaits_sync`.
 
 use super::host_port::{HostPort, host_port};
 use super::tls::Tls;
@@ -48,17 +48,18 @@ pub struct Cluster {
     pub permissions: Option<Permissions>,
     /// Route TLS is mutual: both ends present a certificate.
     pub tls: Option<Tls>,
-    /// Number of pooled connections per peer. With 0, one connection carries all accounts and none
-    /// is pinned.
+    /// Number of pooled connections per peer. With 0, one connection carries all accounts and no
+    /// account is pinned.
     pub pool_size: u16,
-    /// Pinned accounts, which get dedicated connections, in addition to the system account.
+    /// Pinned accounts, which get dedicated connections. The system account is pinned without being
+    /// listed here.
     pub accounts: Vec<String>,
     pub compression: Compression,
-    /// Overrides the server-wide setting for routes.
+    /// Overrides the server-wide ping interval for routes.
     pub ping_interval: Option<Duration>,
-    /// Overrides the server-wide setting for routes.
+    /// Overrides the server-wide limit on unanswered pings for routes.
     pub ping_max: Option<u32>,
-    /// Overrides the server-wide setting for routes.
+    /// Overrides the server-wide write deadline for routes.
     pub write_deadline: Option<Duration>,
     /// Maximum bytes of messages queued for one connection. Further messages are dropped.
     pub max_pending: usize,
@@ -190,7 +191,7 @@ impl fmt::Display for RouteUrl {
 }
 
 impl Compression {
-    /// The first threshold of nats-server's `s2_auto`.
+    /// `s2_auto` with the first of nats-server's default thresholds.
     pub const AUTO: Compression = Compression::Auto(Duration::from_millis(10));
 
     /// Parses a mode name from the configuration file or from `INFO`.

@@ -1,6 +1,6 @@
 //! Parses the command line.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 //!
 //! Flags follow Go's `flag` package, because existing nats-server scripts rely on it:
 //! - one dash or two, and `-name value` or `-name=value`;
@@ -289,8 +289,8 @@ impl Requests {
     }
 }
 
-/// Converts Go's flag syntax to clap's: `--name=value` for each flag, and `--` before the first
-/// positional argument.
+/// Converts the arguments from Go's flag syntax to clap's: `--name=value` for each flag, and `--`
+/// before the first positional argument.
 ///
 /// Syntax errors are reported here, because clap no longer sees how the flag was originally
 /// written.

@@ -1,8 +1,8 @@
 //! The console's listener, and the checks on its requests.
 //!
-//! *Control path.* Pure. The port gives the same access as a client port, and a browser lets any
-//! page send requests to it. So it rejects cross-site requests (`Origin`), and host names that
-//! another site could rebind to this machine (`Host`).
+//! *Control path.* No I/O. The port gives the same access as a client port, and a browser lets any
+//! page send requests to it. The listener therefore rejects cross-site requests (`Origin`), and
+//! host names that another site could rebind to this machine (`Host`).
 
 use super::quoting::shown;
 use super::tls::Tls;
@@ -75,7 +75,7 @@ impl Console {
     }
 
     /// Whether `name` is safe from DNS rebinding: `localhost`, the configured host, or an IP
-    /// address, which browsers do not resolve.
+    /// address (for which a browser does no DNS lookup).
     fn is_own_name(&self, name: &str) -> bool {
         name == "localhost"
             || name.eq_ignore_ascii_case(&self.host)

@@ -1,6 +1,6 @@
 //! Parses and formats durations in Go's syntax: `2m`, `1h30m`, `1.5s`, `500ms`.
 //!
-//! *Control path.* Pure. Parsing follows Go's `time.ParseDuration`, but rejects a negative sign,
+//! *Control path.* No I/O. Parsing follows Go's `time.ParseDuration`, but rejects a negative sign,
 //! because no option can be negative. A bare number means seconds, which is nats-server's older
 //! form. Formatting follows Go's `Duration.String`, because tests and tools compare log lines with
 //! nats-server's.

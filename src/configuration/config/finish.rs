@@ -1,6 +1,6 @@
-//! Cross-option validation, which turns a `Draft` into the final options.
+//! Cross-option validation, which turns an `OptionsBuilder` into the final options.
 //!
-//! *Control path.* Pure. All options that a server runs with pass through here.
+//! *Control path.* No I/O. All options that a server runs with pass through here.
 
 use super::cluster::Cluster;
 use super::duration::GoDuration;
@@ -18,7 +18,7 @@ use trunkline_base::go_text::go_quote;
 use trunkline_base::ids::AccountId;
 
 impl Draft {
-    /// Validates the draft and builds the options.
+    /// Validates the settings and builds the options.
     ///
     /// nats-server's command line accepts any mix of `--user`, `--pass` and `--auth`: the token
     /// wins, and a password without a user leaves the server open to every client. Trunkline
@@ -58,12 +58,13 @@ impl Draft {
                 text: text.to_owned(),
             })
         };
+        // In this tuple, `true` means that the value is absent.
         let single = match (user.is_empty(), password.is_empty(), token.is_empty()) {
             (true, true, true) => Auth::None,
             (true, true, false) => Auth::Token(token),
             (false, _, true) => Auth::UserPassword { user, password },
-            // `password` may just be a variable that shares the key's name. No client can log in
-            // with it.
+            // With a user list, a lone `password` may just define a variable of that name. No
+            // client can log in with it.
             (true, false, true) if !users.is_empty() => Auth::None,
             (true, false, true) => return contradiction("a password needs a user"),
             _ => return contradiction("Cannot have a user/pass and token"),
@@ -176,9 +177,9 @@ fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>
     })
 }
 
-/// Forces `sync_interval` to `always` where it does not apply. In a cluster, a replica that loses a
-/// write could make its group lose an acknowledged message. On a single server, `durability`
-/// supersedes the interval.
+/// Forces `sync_interval` to `always` where the configured interval must not apply. In a cluster, a
+/// replica that loses a write could make its group lose an acknowledged message. On a single
+/// server, `durability` supersedes the interval.
 fn override_sync_interval(options: &mut Options) {
     if let Some(jetstream) = &mut options.jetstream
         && (options.cluster.is_some() || jetstream.durability.is_some())
@@ -259,7 +260,8 @@ fn map_domain(options: &mut Options) {
 }
 
 impl Options {
-    /// Whether the server has JetStream, and would use a hub's if its own were disabled.
+    /// Whether the server has JetStream, and would use its hub's JetStream if its own were
+    /// disabled.
     pub fn may_join_domain(&self) -> bool {
         let own = self.jetstream.as_ref();
         own.is_some_and(|it| !it.domain.is_empty() && !it.never_extends)
@@ -267,8 +269,8 @@ impl Options {
             && shares_system_account(self)
     }
 
-    /// Whether the server's links must support replication. This stays true while JetStream is
-    /// disabled.
+    /// Whether the server's links must support replication. This stays true after a replicated
+    /// JetStream has been disabled.
     pub fn has_replicas(&self) -> bool {
         self.is_replicated() || self.was_replicated
     }

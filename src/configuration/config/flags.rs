@@ -1,7 +1,7 @@
 //! The flags given on the command line. They are kept so that they override the configuration file
 //! on every reload.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::help::dashed;
 use super::table::{Draft, Expected, OptionKind, Row, ValueError};

@@ -1,6 +1,6 @@
 //! Rate limits and slow consumer policies: `rate_limits` and `slow_consumers`.
 //!
-//! *Control path.* Pure. The blocks refer to users and accounts by name, so they also apply to
+//! *Control path.* No I/O. The blocks refer to users and accounts by name, so they also apply to
 //! those from JWTs or an auth callout.
 
 use std::collections::BTreeMap;

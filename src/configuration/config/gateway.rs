@@ -1,6 +1,6 @@
 //! Gateway options, which connect the server's cluster to other clusters.
 //!
-//! *Control path.* Pure. `config::file` parses the block. Names and defaults are nats-server's
+//! *Control path.* No I/O. `config::file` parses the block. Names and defaults are nats-server's
 //! (`opts.go`).
 
 use super::cluster::{Cluster, Login, RouteUrl};
@@ -36,7 +36,7 @@ pub struct Gateway {
     pub connect_retries: u32,
     /// Whether to back off when redialling an unreachable cluster.
     pub connect_backoff: bool,
-    /// Overrides the server-wide setting for gateways.
+    /// Overrides the server-wide write deadline for gateways.
     pub write_deadline: Option<Duration>,
 }
 
@@ -50,8 +50,8 @@ pub struct RemoteGateway {
 }
 
 impl Gateway {
-    /// Expresses the gateway's authentication settings as cluster options, whose route port would
-    /// admit the same servers.
+    /// Converts the gateway's authentication settings to cluster options. A route port with those
+    /// options would admit the same servers as the gateway port.
     pub fn admission(&self) -> Cluster {
         let urls = self.gateways.iter().flat_map(|remote| &remote.urls);
         Cluster {

@@ -1,6 +1,6 @@
 //! Generates the help for the server's flags from the option table, in nats-server's layout.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::table::{Group, Row, rows};
 use super::tls::{CIPHER_SUITES, CURVES, available};
@@ -35,7 +35,7 @@ pub fn described_rows() -> impl Iterator<Item = &'static Row> {
     rows().filter(move |row| !row.flags.is_empty() && has_heading(row))
 }
 
-/// The name closest to `word`, if the edit distance is at most a third of its length.
+/// The name closest to `word`, if the edit distance is at most a third of that name's length.
 pub fn nearest<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     names
         .map(|name| (strsim::damerau_levenshtein(word, name), name))

@@ -1,6 +1,6 @@
 //! A host with or without a port, as in `client_advertise`.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
 //! The name under which the program was invoked, which affects its messages and version output.
 //!
-//! *Control path.* Pure: the caller passes `argv[0]`.
+//! *Control path.* No I/O: the caller passes `argv[0]`.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;

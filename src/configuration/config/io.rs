@@ -1,4 +1,4 @@
-//! The `io` option, which selects the shards' socket I/O backend. *Control path.* Pure.
+//! The `io` option, which selects the shards' socket I/O backend. *Control path.* No I/O.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
 //! The server's JetStream options.
 //!
-//! *Control path.* Pure. `config::file` parses the block. `docs/operating/sizing.md` describes the
-//! cost of each option.
+//! *Control path.* No I/O. `config::file` parses the block. `docs/operating/sizing.md` describes
+//! the cost of each option.
 
 use super::StoreKeys;
 use super::archive::Archive;
@@ -93,7 +93,7 @@ pub struct BatchLimits {
 }
 
 /// Default storage limits in bytes, derived from the machine's resources. They are unlimited until
-/// the server has detected those.
+/// the server has measured those resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DetectedStoreLimits {
     pub memory: u64,
@@ -269,8 +269,9 @@ fn add_unless_mapped(account: &mut Account, mapping: Mapping) {
     }
 }
 
-/// Adds the mappings to an account's default domain: the one that `default_js_domain` names, if the
-/// account has no JetStream, or else the one that the server has `joined`. They are the inverse of
+/// Maps an account's JetStream subjects to its default domain. For an account without JetStream,
+/// that is the domain named in `default_js_domain`, if there is one. Otherwise it is `joined`, the
+/// hub's domain that the server has joined. The mappings are the inverse of
 /// [`Jetstream::domain_mappings`].
 pub fn map_default_domain(
     account: &mut Account,

@@ -1,8 +1,8 @@
 //! The server's tags and metadata. `$SYS` requests can select servers by tag. Metadata is only
 //! informational.
 //!
-//! *Control path.* Pure. Both are visible in the system account and on `/varz`, but never to
-//! clients.
+//! *Control path.* No I/O. Tags and metadata are visible in the system account and on `/varz`, but
+//! never to clients.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Leaf node options: the listener, and the remotes to dial.
 //!
-//! *Control path.* Pure. `config::file` parses the block. Names and defaults are nats-server's
+//! *Control path.* No I/O. `config::file` parses the block. Names and defaults are nats-server's
 //! (`opts.go`), except for `max_pending` and `max_interest`.
 
 use super::cluster::{Compression, Login, split_url};
@@ -39,7 +39,7 @@ pub struct Leafnodes {
     pub compression: Compression,
     /// Whether to keep each leaf node's subscriptions from propagating to the other leaf nodes.
     pub isolates: bool,
-    /// Overrides the server-wide setting for leaf nodes.
+    /// Overrides the server-wide write deadline for leaf nodes.
     pub write_deadline: Option<Duration>,
     /// Maximum bytes of messages queued for one connection.
     pub max_pending: usize,
@@ -62,7 +62,7 @@ pub struct LeafRemote {
     /// The name of the local account.
     pub account: String,
     pub proof: Option<LeafCredentials>,
-    /// Need not include a certificate.
+    /// The TLS settings for dialling. They need not include a certificate.
     pub tls: Option<Tls>,
     /// Whether this server acts as the hub, although it is the one that dials.
     pub is_hub: bool,

@@ -1,6 +1,6 @@
 //! Log destination and format options.
 //!
-//! *Control path.* Pure. The logger resolves the syslog server's host name when it opens the log.
+//! *Control path.* No I/O. The logger resolves the syslog server's host name when it opens the log.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ pub enum RemoteSyslog {
 
 impl RemoteSyslog {
     /// Parses `udp://host:port`, `tcp://host:port` or `unix:///path`. The port is optional. Returns
-    /// `None` for anything else, which nats-server accepts but then fails to start with.
+    /// `None` for anything else. nats-server accepts other values, but then fails to start.
     pub fn parse(text: &str) -> Option<RemoteSyslog> {
         let (scheme, rest) = text.split_once(':')?;
         if scheme == "unix" {

@@ -1,6 +1,6 @@
 //! The server's memory limit (`memory_limit`), and how it is divided among its uses.
 //!
-//! *Control path.* Pure. See the table in `docs/reference/limits.md`.
+//! *Control path.* No I/O. See the table in `docs/reference/limits.md`.
 //!
 //! Invariant: the parts plus the reserve never exceed the limit.
 
@@ -77,10 +77,12 @@ impl MemoryBudget {
 
     /// The share of `part` in bytes, on a server with JetStream.
     pub fn part(&self, part: Part) -> u64 {
+        // The share is the first tier divided by `first_divisor`, plus the remaining memory divided
+        // by `rest_divisor`.
         let (of_first, of_further) = match part {
             Part::MemoryStreams | Part::Index => (4, 4),
-            // Unwritten data scales with the load, not with the size of the server.
             Part::Assets => (8, 4),
+            // Unwritten data scales with the load, not with the size of the server.
             Part::Unwritten => (8, 32),
             Part::Entries => (16, 32),
             Part::Backlogs => (8, 8),
@@ -114,7 +116,8 @@ impl MemoryBudget {
 
 impl Options {
     /// Maximum outgoing bytes queued across all connections. If `max_pending` was raised above its
-    /// default, at least one connection can reach it.
+    /// default, the result is at least `max_pending`, so that one connection can reach its own
+    /// limit.
     pub fn backlogs_max(&self) -> u64 {
         let part = match self.jetstream {
             Some(_) => self.memory.part(Part::Backlogs),

@@ -1,6 +1,6 @@
 //! The server's typed and validated options, with nats-server's names and defaults.
 //!
-//! *Control path.* Pure: nothing here reads a file, a clock or the environment.
+//! *Control path.* Nothing here reads a file, a clock or the environment.
 //!
 //! - A single table ([`table`]) declares each option's flags, keys, type, default, help and reload
 //!   behaviour.

@@ -1,6 +1,6 @@
 //! MQTT options.
 //!
-//! *Control path.* Pure. `config::file` parses the block.
+//! *Control path.* No I/O. `config::file` parses the block.
 
 use super::table::Options;
 use super::tls::Tls;
@@ -11,8 +11,9 @@ use trunkline_base::fnv::fnv_1a_64;
 /// Prefix of the subjects that MQTT clients cannot subscribe to, because they carry all topics.
 pub const RESERVED_PREFIX: &str = "$MQTT.";
 
-/// Prefix of the internal subjects between shards with MQTT clients and their session store.
-/// Clients can neither publish nor subscribe to them, and no wildcard matches them.
+/// Prefix of the internal subjects between shards with MQTT clients and their session store (the
+/// service that keeps an account's MQTT sessions in a stream). Clients can neither publish nor
+/// subscribe to them, and no wildcard matches them.
 pub const PRIVATE_PREFIX: &str = "$MQTT.TL.";
 
 /// Prefix of the subjects of queued messages and their copies, as in nats-server.

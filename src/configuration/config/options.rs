@@ -1,7 +1,7 @@
 //! Values derived from the options: access rules, the monitoring address, and warnings for the
 //! operator.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::duration::GoDuration;
 use super::jetstream::TEMPORARY_DIRECTORY;
@@ -210,7 +210,8 @@ impl Options {
         }
     }
 
-    /// The configured name of the cluster, if the server is in one. Empty if it has none.
+    /// The configured name of the cluster, if the server is in one. Empty if the cluster has no
+    /// configured name.
     pub fn cluster_name(&self) -> Option<&str> {
         Some(self.cluster.as_ref()?.name.as_deref().unwrap_or_default())
     }

@@ -1,4 +1,4 @@
-//! The `pin` option, which pins each shard to a core. *Control path.* Pure.
+//! The `pin` option, which pins each shard to a core. *Control path.* No I/O.
 
 use std::fmt;
 

@@ -1,11 +1,12 @@
-//! The `placement` option, which assigns connections to shards. *Control path.* Pure.
+//! The `placement` option, which assigns connections to shards. *Control path.* No I/O.
 
 use std::fmt;
 
 /// How connections are distributed over the shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Placement {
-    /// Keep connections on as few shards as their load requires, and migrate them when it changes.
+    /// Keep connections on as few shards as their load requires, and migrate them when the load
+    /// changes.
     #[default]
     Pack,
     /// Assign a new connection to the shard with the fewest connections, and never migrate it.

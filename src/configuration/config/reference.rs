@@ -1,13 +1,13 @@
 //! Generates the tables of `docs/reference/configuration.md` from the option table.
 //!
-//! *Control path.* Pure. `tests/commands/config_files` checks that the page is up to date.
+//! *Control path.* No I/O. `tests/commands/config_files` checks that the page is up to date.
 
 use super::help::{HEADINGS, dashed};
 use super::table::blocks::{BLOCKS, HEADINGS as HEADINGS_OF_BLOCKS};
 use super::table::{Effect, Group, OptionKind, Row, Seconds, format_range, rows};
 use std::fmt::Write;
 
-/// Unsupported keys that nats-server also lacks on Linux, because they are Windows-only.
+/// Keys that Trunkline does not support, and that nats-server supports only on Windows.
 const WINDOWS_ONLY: &[&str] = &[
     "jetstream.tpm",
     "tls.cert_store",

@@ -1,8 +1,8 @@
 //! Parses byte counts in nats-server's syntax: an integer with an optional suffix.
 //!
-//! *Control path.* Pure. As in nats-server's `conf/parse.go`, a single letter is decimal, and a
-//! letter followed by `b`, `i` or `ib` is binary. A number that overflows is rejected, whereas
-//! nats-server lets it wrap.
+//! *Control path.* No I/O. As in nats-server's `conf/parse.go`, a one-letter suffix is a power of
+//! 1000, and a letter followed by `b`, `i` or `ib` is a power of 1024. A number that overflows is
+//! rejected, whereas nats-server lets it wrap.
 
 /// Reads a byte count: `k` = 1000, `kb` = `ki` = `kib` = 1024, and the same for `m g t p e`, in
 /// upper or lower case.

@@ -1,6 +1,6 @@
 //! The configuration file that options come from.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 /// A configuration file that the server has read.
 #[derive(Clone, Debug, PartialEq, Eq)]

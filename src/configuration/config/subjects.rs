@@ -1,7 +1,7 @@
 //! Validates subjects and patterns in the configuration.
 //!
-//! *Control path.* Pure. This adds a check for whitespace, which `subject` omits because clients
-//! cannot send any in a subject.
+//! *Control path.* No I/O. These functions also reject whitespace. The `subject` module omits that
+//! check, because clients cannot send any in a subject.
 
 use trunkline_base::subject::{Pattern, has_white_space};
 

@@ -1,12 +1,13 @@
 //! Resolves user and group names to IDs through `/etc/passwd` and `/etc/group`.
 //!
-//! *Control path.* Pure. A user known only to a directory service can be configured by numeric ID.
+//! *Control path.* No I/O. A user known only to a directory service can be configured by numeric
+//! ID.
 
 pub const USERS_FILE: &str = "/etc/passwd";
 pub const GROUPS_FILE: &str = "/etc/group";
 
-/// Parses a numeric ID, or looks up a name in the contents of `file`. `u32::MAX` is rejected,
-/// because the kernel uses it for unknown users and for "do not change".
+/// Parses a numeric ID, or looks up a name in `file`, the contents of one of the two files.
+/// `u32::MAX` is rejected, because the kernel uses it for unknown users and for "do not change".
 pub fn number(text: &str, file: &[u8]) -> Option<u32> {
     let number = text.parse().ok().or_else(|| listed(text, file));
     number.filter(|number| *number != NOBODY)

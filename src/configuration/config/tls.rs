@@ -10,7 +10,8 @@ use std::time::Duration;
 /// The TLS settings of one listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tls {
-    /// A listener has at least one. Each client gets the first one that is compatible with it.
+    /// A listener has at least one certificate. Each client gets the first certificate that is
+    /// compatible with it.
     pub certificates: Vec<CertificateFiles>,
     /// The certificate authorities that client certificates must chain to.
     pub ca_file: Option<PathBuf>,
@@ -26,9 +27,9 @@ pub struct Tls {
     pub timeout: Duration,
     pub handshake_first: HandshakeFirst,
     pub min_version: TlsVersion,
-    /// nats-server's names, in order of preference. Empty selects the default.
+    /// The cipher suites by nats-server's names, in order of preference. Empty selects the default.
     pub cipher_suites: Vec<String>,
-    /// nats-server's names, in order of preference. Empty selects the default.
+    /// The curves by nats-server's names, in order of preference. Empty selects the default.
     pub curves: Vec<String>,
     /// SHA-256 digests of the allowed client public keys (DER `SubjectPublicKeyInfo`). `None`
     /// allows any key.
@@ -173,9 +174,9 @@ impl Default for Tls {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateFiles {
-    /// PEM. The server's own certificate comes first.
+    /// The certificate chain, in PEM format. The server's own certificate comes first.
     pub certificate: PathBuf,
-    /// PEM.
+    /// The private key, in PEM format.
     pub key: PathBuf,
 }
 

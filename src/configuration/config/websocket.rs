@@ -1,7 +1,7 @@
 //! WebSocket and HTTP gateway options.
 //!
-//! *Control path.* Pure. `config::file` parses the blocks, and `wire::websocket` and `http` use the
-//! result.
+//! *Control path.* No I/O. `config::file` parses the blocks, and `wire::websocket` and `http` use
+//! the result.
 
 use super::host_port::HostPort;
 use super::tls::Tls;
@@ -24,7 +24,7 @@ pub struct Websocket {
     pub no_tls: bool,
     /// Only pages from the address of the listener itself may connect.
     pub same_origin: bool,
-    /// Only pages from these origins may connect. Empty for all.
+    /// Only pages from these origins may connect. An empty list allows all origins.
     pub allowed_origins: Vec<Origin>,
     /// Whether clients may negotiate compression.
     pub compression: bool,
@@ -35,14 +35,14 @@ pub struct Websocket {
     pub handshake_timeout: Duration,
     /// Overrides the server's single user or token.
     pub auth: Option<Auth>,
-    /// Overrides the server-wide setting.
+    /// Overrides the server-wide authentication timeout.
     pub auth_timeout: Option<Duration>,
-    /// Overrides the server-wide setting.
+    /// Overrides the server-wide `no_auth_user`.
     pub no_auth_user: Option<String>,
     pub cookies: CookieNames,
     /// Extra headers for the upgrade response.
     pub headers: Vec<(String, String)>,
-    /// Overrides the server-wide setting.
+    /// Overrides the server-wide ping interval.
     pub ping_interval: Option<Duration>,
 }
 
@@ -54,7 +54,7 @@ pub struct HttpGateway {
     /// 0 lets the kernel choose.
     pub port: u16,
     pub tls: Option<Tls>,
-    /// Only pages from these origins may send requests. Empty for none.
+    /// Only pages from these origins may send requests. An empty list allows no origin.
     pub allowed_origins: Vec<Origin>,
 }
 

@@ -1,11 +1,11 @@
 //! Detects import cycles.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 //!
 //! - An import closes a cycle if its messages would come from an account that they have already
 //!   passed through. Unlike nats-server, the search follows subjects through their transforms.
 //! - Imports are added in file order. The error is reported at the import that closes the cycle.
-//! - The search is bounded. It skips accounts that cannot be part of a cycle regardless of
+//! - The search is bounded. It skips the accounts that could not be part of a cycle whatever their
 //!   subjects.
 
 use super::patterns::{Effort, Exhausted, PatternTrie};
@@ -42,7 +42,7 @@ pub(super) struct Cycles {
 }
 
 impl Default for Cycles {
-    /// For use when the imports are not known in advance, so every account is a suspect.
+    /// For use when the imports are not known in advance, so every account is a candidate.
     fn default() -> Cycles {
         Cycles {
             suspects: None,
@@ -53,7 +53,8 @@ impl Default for Cycles {
 }
 
 impl Cycles {
-    /// `all` are the imports that will be added.
+    /// Creates an empty graph. `edges` are the imports that will be added later, and determine the
+    /// candidates.
     pub(super) fn new(all: &[ImportEdge]) -> Cycles {
         Cycles {
             suspects: Some(suspects(all)),
@@ -72,7 +73,7 @@ impl Cycles {
     /// # Errors
     /// If the import closes a cycle, in which case it is not added.
     pub(super) fn add(&mut self, link: ImportEdge) -> Result<(), Cycle> {
-        // Every account in a cycle is a suspect, so other imports need no search.
+        // Every account in a cycle is a candidate, so other imports need no search.
         let is_suspect = |account| {
             self.suspects
                 .as_ref()

@@ -1,13 +1,14 @@
 //! Validates exports and imports between accounts, and resolves the subjects of each import.
 //!
-//! *Control path.* Pure. The same checks apply to accounts from a configuration file and from JWTs.
+//! *Control path.* No I/O. The same checks apply to accounts from a configuration file and from
+//! JWTs.
 //!
 //! - Every import in the options is authorized by its exporter, has compatible subjects, and is not
 //!   part of a cycle. No later code checks this again.
 //! - Within one account and kind, exports have distinct subjects. Duplicates are merged, as in
 //!   nats-server.
 //! - If an export has both an account list and a token position, an importer must satisfy both.
-//!   nats-server checks only the token.
+//!   nats-server checks only the token position.
 
 mod cycles;
 mod patterns;
@@ -82,7 +83,7 @@ impl ExportIndex {
         self.services.remove(&account);
     }
 
-    /// Resets the effort budget, so that one account is not charged for the previous one.
+    /// Resets the search budget, so that one account is not charged for the previous one.
     pub fn reset_effort(&mut self) {
         self.effort = Effort::new(EFFORT_PER_ACCOUNT);
     }
@@ -197,8 +198,8 @@ impl ExportIndex {
     }
 }
 
-/// Adds imports to their accounts. Returns the rejected ones (duplicates and cycles), each with the
-/// reason.
+/// Adds imports to their accounts. Each import comes with a `T` by which the caller identifies it.
+/// Returns the `T` of each rejected import (a duplicate or a cycle), with the reason.
 pub fn add_imports<T>(accounts: &mut [Account], resolved: Vec<(T, Resolved)>) -> Vec<(T, String)> {
     let links = |of_streams: bool| -> Vec<ImportEdge> {
         let all = resolved.iter().map(|(_, one)| one);
@@ -399,7 +400,8 @@ fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
         return Err("invalid subject".to_owned());
     }
     if subjects::is_literal(remote) {
-        // All requests to a service may go to one subject.
+        // With a literal remote subject, a service import may keep a wildcard local subject: all
+        // its requests go to that one subject.
         return match wanted.kind {
             ImportKind::Stream { .. } if !subjects::is_literal(&local) => {
                 let local = filled_in(&local, remote).ok_or("invalid subject")?;
@@ -443,5 +445,5 @@ const TOO_MANY: &str = "there are too many exports with wildcards to compare";
 /// Limits the checks of all imports and latency settings to a few seconds. Real configurations stay
 /// far below it.
 const EFFORT: usize = 5_000_000;
-/// The effort budget for a single account JWT, which can be updated while the server runs.
+/// The search budget for a single account JWT, which can be updated while the server runs.
 const EFFORT_PER_ACCOUNT: usize = 500_000;

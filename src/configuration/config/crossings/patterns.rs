@@ -1,14 +1,14 @@
 //! A trie that finds the patterns that cover or overlap a given pattern, among thousands.
 //!
 //! Unlike JetStream's trie, this one never removes a pattern and keeps children sorted, so a given
-//! file always produces the same error.
+//! configuration file always produces the same error.
 //!
-//! *Control path.* Pure. It keeps the validation of exports and imports about as fast as parsing
-//! the file.
+//! *Control path.* No I/O. The trie keeps the validation of exports and imports about as fast as
+//! parsing the file.
 //!
 //! - Nothing recurses, because a pattern may have thousands of tokens.
-//! - A pattern with many wildcards may have to be compared with many others. [`Effort`] bounds the
-//!   total cost of all searches.
+//! - A pattern with many wildcards may have to be compared with many others. [`SearchBudget`]
+//!   bounds the total cost of all searches.
 
 use std::collections::BTreeMap;
 use trunkline_base::subject::tokens;
@@ -32,7 +32,7 @@ struct Node<T> {
 #[derive(Debug)]
 pub(super) struct Effort(usize);
 
-/// The error for a search that has used up its effort budget.
+/// The error for a search that has used up its budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Exhausted;
 
@@ -95,7 +95,7 @@ impl<T> PatternTrie<T> {
     /// wins, compared token by token.
     ///
     /// # Errors
-    /// If the effort budget is exhausted.
+    /// If `budget` is exhausted.
     pub(super) fn covering(&self, pattern: &str, effort: &mut Effort) -> Result<&[T], Exhausted> {
         let words: Vec<&[u8]> = tokens(pattern.as_bytes()).collect();
         // A stack of `(node, tokens consumed)`. A `>` consumes all remaining tokens.
@@ -112,6 +112,7 @@ impl<T> PatternTrie<T> {
             let mut follow = |token: &[u8], taken| {
                 ahead.extend(node.children.get(token).map(|next| (*next, taken)));
             };
+            // Pushed from least to most specific, so that the most specific child is popped first.
             follow(b">", words.len());
             if *word != b">" {
                 follow(b"*", taken + 1);
@@ -126,7 +127,7 @@ impl<T> PatternTrie<T> {
     /// The values of all patterns that share at least one matching subject with `pattern`.
     ///
     /// # Errors
-    /// If the effort budget is exhausted.
+    /// If `budget` is exhausted.
     pub(super) fn overlapping(
         &self,
         pattern: &[u8],

@@ -1,7 +1,7 @@
 //! Parses `accounts`: names, limits and users. `exports`, `imports` and `mappings` have their own
 //! modules.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::values::wrong_type;
 use super::{
@@ -18,8 +18,8 @@ use trunkline_base::ids::AccountId;
 #[derive(Debug)]
 pub(super) struct Defined {
     pub(super) id: AccountId,
-    /// The account's default permissions are not applied yet, because they may come later in the
-    /// file.
+    /// The account's users. Its default permissions are not applied to them yet, because those may
+    /// come later in the file.
     pub(super) users: Vec<Positioned<User>>,
     pub(super) exports: Vec<exports::Written>,
     pub(super) imports: Vec<imports::Written>,
@@ -107,6 +107,7 @@ fn parts<'a>(reader: &mut Reader<'a>, map: &'a Map, account: &mut Account, defin
                 let without = account.jetstream.is_none().then(|| account.name.clone());
                 reader.draft.streaming.without_jetstream.extend(without);
             }
+            // `reader.fields` yields only the keys in the option table.
             _ => part.unreachable_type(),
         }
     }
@@ -159,7 +160,7 @@ fn limit<'a>(reader: &mut Reader<'a>, field: &Field<'a>, number: i64) -> Option<
     fitting
 }
 
-/// Reads `msg_trace`. Returns `None` if there is no destination, and warns if sampling was set.
+/// Reads `msg_trace`. Without a destination, returns `None`, and warns if a sampling rate was set.
 fn message_trace<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<MessageTrace> {
     let mut destination = None;
     let mut sampling = None;

@@ -1,6 +1,6 @@
 //! Parses the addresses in listener blocks.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::{Field, Reader};
 use crate::config::HostPort;

@@ -1,6 +1,6 @@
 //! Parses the `jetstream.archive` block.
 //!
-//! *Control path.* Pure. Errors never quote a URL, because it may contain a password.
+//! *Control path.* No I/O. Errors never quote a URL, because it may contain a password.
 
 use super::{Field, Reader};
 use crate::config::archive::{Addressing, Archive, CredentialSource};
@@ -40,6 +40,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
         let reason = r#"the kms_key_id of the archive needs server_side_encryption: "aws:kms""#;
         reader.fault(field.position(), reason);
     }
+    // In `scheme://host`, the host follows three separators.
     let host = archive
         .endpoint
         .as_deref()

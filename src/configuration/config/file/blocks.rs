@@ -1,6 +1,6 @@
-//! Dispatches each block in the option table to its parser.
+//! Dispatches each block of the configuration file, by its name in the option table, to its parser.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::{
     Field, Reader, accounts, callout, cluster, default_domains, feature_flags, flow, gateway,

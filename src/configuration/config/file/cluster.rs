@@ -1,6 +1,6 @@
 //! Parses the `cluster` block.
 //!
-//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
+//! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port, text};
 use super::{Field, Positioned, Reader, permissions, tls};
@@ -104,7 +104,7 @@ fn awaits_sync<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
     field.text() == "synced"
 }
 
-/// A negative number counts as 0.
+/// Reads `connect_retries`. A negative number counts as 0.
 pub(super) fn connect_retries<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> u32 {
     if is_negative(field) {
         0
@@ -171,7 +171,7 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, cluster: &mut C
 }
 
 /// Reads the single user in the `authorization` block of a server-to-server listener. Error
-/// messages start with `noun`. `other` handles the fields that are not credentials.
+/// messages start with `noun`. `read_other` handles the fields that are not credentials.
 pub(super) fn login<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -222,7 +222,8 @@ pub(super) fn mutual(tls: Tls) -> Tls {
     }
 }
 
-/// Reads a boolean, a mode name, or a map with a mode and thresholds. `true` selects the mode `on`.
+/// Reads a boolean, a mode name, or a map with a mode and thresholds. `true` selects
+/// `enabled_mode`.
 pub(super) fn compression<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -251,7 +252,8 @@ fn compression_block<'a>(
     field: &Field<'a>,
     on: Compression,
 ) -> Compression {
-    // The default mode is `s2_auto` for leaf nodes and `accept` for routes.
+    // The default mode is `s2_auto` for leaf nodes, whose `enabled_mode` is also `s2_auto`, and
+    // `accept` for routes.
     let usual = Some(on).filter(|on| *on == Compression::AUTO);
     let mut mode = usual.unwrap_or_default();
     let mut near = None;

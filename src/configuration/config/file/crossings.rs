@@ -1,7 +1,7 @@
 //! Resolves the file's exports and imports once all accounts are known, and stores them in the
 //! accounts. The checks are in `config::crossings`.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::{Reader, exports, imports};
 use crate::config::crossings::{ExportIndex, Resolved, Wanted, add_imports, what};

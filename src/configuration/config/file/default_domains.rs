@@ -1,6 +1,6 @@
 //! Parses `default_js_domain`.
 //!
-//! *Control path.* Pure. Error messages match nats-server's.
+//! *Control path.* No I/O. Error messages match nats-server's.
 
 use super::gathered::GLOBAL;
 use super::values::wrong_type;

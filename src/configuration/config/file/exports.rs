@@ -1,6 +1,6 @@
 //! Parses an account's exports.
 //!
-//! *Control path.* Pure. Other accounts may be defined later in the file, so their names are left
+//! *Control path.* No I/O. Other accounts may be defined later in the file, so their names are left
 //! for `crossings` to resolve.
 
 use super::accounts::percent;
@@ -93,7 +93,8 @@ fn export<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
     })
 }
 
-/// The subject and the kind of the export.
+/// Determines the subject and the kind of the export. An error has a position only if one field is
+/// at fault.
 fn kind<'a>(parts: &Parts<'a>) -> Result<(&'a str, ExportKind), (Option<Position>, String)> {
     match (parts.stream, parts.service) {
         (None, None) => Err((None, "an export needs a stream or a service".to_owned())),

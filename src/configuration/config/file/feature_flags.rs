@@ -1,6 +1,6 @@
 //! Parses `feature_flags`.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::values::wrong_type;
 use super::{Field, Reader};

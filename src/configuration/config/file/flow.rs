@@ -1,6 +1,6 @@
 //! Reads `rate_limits` and `slow_consumers`.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::cluster::number;
 use super::values::wrong_type;

@@ -1,6 +1,6 @@
 //! Parses the `gateway` block.
 //!
-//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
+//! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port};
 use super::cluster::{connect_retries, login, mutual, span, write_timeout};

@@ -1,6 +1,6 @@
 //! Collects the contents of a file's blocks, then resolves the settings that span several blocks.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 //!
 //! - An account keeps its [`AccountId`] across reloads, because the existing accounts are
 //!   registered first.
@@ -39,7 +39,7 @@ pub(super) struct Gathered {
 const PREDEFINED: usize = 2;
 
 impl Gathered {
-    /// `known` holds the server's existing accounts, indexed by ID.
+    /// `existing` holds the server's existing accounts, indexed by ID.
     pub(super) fn new(known: &[Account]) -> Gathered {
         let mut gathered = Gathered {
             users: None,
@@ -186,7 +186,7 @@ impl Reader<'_> {
         all
     }
 
-    /// Reports an empty user list, and a `proxy_required` that applies to no user.
+    /// Reports an empty user list, and also a `proxy_required` that applies to no user.
     fn check_lists(&mut self, users: &[Positioned<User>]) {
         let is_single = !self.draft.user.is_empty() || !self.draft.token.is_empty();
         if let Some(list) = &self.gathered.users
@@ -214,7 +214,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A single user or a token is incompatible with a user list, even an empty one.
+    /// Rejects a single user or a token that is combined with a user list, even an empty one.
     fn check_single_user(&mut self, users: &[Positioned<User>]) {
         let has_user = !self.draft.user.is_empty();
         let has_token = !self.draft.token.is_empty();
@@ -257,7 +257,7 @@ impl Reader<'_> {
                 match self.gathered.find(&named.value) {
                     Some(id) => Some(id),
                     None if named.value == GLOBAL => Some(AccountId::GLOBAL),
-                    // nats-server reports this when it starts.
+                    // nats-server has this error too, but only at startup.
                     None => {
                         let name = shown(&named.value);
                         let reason =

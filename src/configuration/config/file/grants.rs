@@ -1,5 +1,5 @@
-//! Parses the grants in permissions: `streams`, `buckets` and `object_stores`. *Control path.*
-//! Pure.
+//! Parses the grants in permissions: `streams`, `buckets` and `object_stores`. *Control path.* No
+//! I/O.
 
 use super::values::wrong_type;
 use super::{Field, Positioned, Reader};

@@ -1,6 +1,6 @@
 //! Parses an account's imports.
 //!
-//! *Control path.* Pure. Other accounts may be defined later in the file, so their names are left
+//! *Control path.* No I/O. Other accounts may be defined later in the file, so their names are left
 //! for `crossings` to resolve.
 
 use super::{Field, Positioned, Reader};
@@ -86,6 +86,7 @@ fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
     }
     let to = to.map(|to| to.value.to_owned());
     let is_stream = stream.is_some();
+    // The inner `None` is an invalid origin, which has already been reported.
     let origin = stream.or(service)??;
     Some(Written {
         position,

@@ -1,6 +1,6 @@
 //! Parses the `jetstream` blocks of the server and of accounts.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::{Field, Reader, StoreCipher, archive};
 use crate::config::jetstream::{BatchLimits, DEFAULT_MAX_CONSUMERS, Jetstream, SyncInterval};
@@ -57,6 +57,7 @@ fn switch<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
     }
 }
 
+/// Reads the settings in the server's block. Also returns whether JetStream is enabled.
 fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
     let mut settings = Jetstream::default();
     let mut is_on = true;
@@ -101,8 +102,8 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "durability" => settings.durability = durability(reader, &part),
             "consistent_reads" => settings.consistent_reads = part.switch(),
             "limits" => server_limits(reader, part.map(), &mut settings),
-            // Ignored: messages and requests are queued in the outbox of the account's JetStream
-            // instead.
+            // Ignored: messages and requests are queued in the outbox (the output buffer) of the
+            // account's JetStream instead.
             "max_buffered_size"
             | "max_buffered_msgs"
             | "request_queue_limit"

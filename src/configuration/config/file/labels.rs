@@ -1,6 +1,6 @@
 //! Reads the tags and the metadata of the server.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::values::wrong_type;
 use super::{Field, Reader};

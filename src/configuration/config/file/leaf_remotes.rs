@@ -1,6 +1,6 @@
 //! Parses `leafnodes.remotes`.
 //!
-//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
+//! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
 use super::cluster::{compression, span};
 use super::{Field, Positioned, Reader, subjects, tls};

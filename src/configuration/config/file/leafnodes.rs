@@ -1,6 +1,6 @@
 //! Parses the `leafnodes` block, except for its remotes.
 //!
-//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
+//! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port};
 use super::cluster::{LIMIT_BYTES, compression, number, span, write_timeout};
@@ -32,6 +32,7 @@ pub(super) struct Written {
 }
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    // The numbers of errors and warnings so far, for rolling back below.
     let counts = (reader.faults.len(), reader.warnings.len());
     reader.draft.options.leafnodes = block(reader, field);
     // Configuration templates often emit a block that makes no connections. Errors in such a block
@@ -223,6 +224,7 @@ impl Reader<'_> {
     /// Resolves the account names in the block. Must run after the system account is resolved.
     pub(super) fn resolve_leafnodes(&mut self) {
         let written = std::mem::take(&mut self.gathered.leafnodes);
+        // Operator mode.
         if self.draft.trust.is_some() {
             return self.check_leafnodes_of_operators(written);
         }

@@ -1,6 +1,6 @@
 //! Parses the subject mappings of an account or of the server.
 //!
-//! *Control path.* Pure. `subject::transform` defines which destinations are valid.
+//! *Control path.* No I/O. `subject::transform` defines which destinations are valid.
 
 use super::values::wrong_type;
 use super::{Field, Reader};
@@ -87,6 +87,8 @@ fn destination<'a>(
             _ => part.unreachable_type(),
         }
     }
+    // The outer `None` is a missing weight. The inner one is an invalid weight, which was already
+    // reported.
     let Some(weight) = share else {
         let reason = format!("Missing weight for mapping destination {}", shown(subject));
         reader.fault(position, reason);

@@ -1,6 +1,7 @@
 //! Converts a parsed configuration file into options, driven by the option table.
 //!
-//! *Control path.* Pure: files and environment variables are accessed through [`Surroundings`].
+//! *Control path.* It does no I/O itself: files and environment variables are accessed through
+//! [`ConfigEnv`].
 //!
 //! - Flags override the file, and the file overrides the defaults.
 //! - All errors in a file are reported together, in file order. Imports are matched with exports
@@ -10,9 +11,9 @@
 //!   is keys that are referenced as variables.
 //! - A setting that nats-server accepts, but that has no effect here, produces a *note*: a warning
 //!   that leaves the file valid. An empty list that would allow everything is an error.
-//! - Each type of block (users, accounts, …) is parsed in its own file. `Reader::parts` yields a
-//!   block's known, correctly typed fields. `gathered` holds the results until all blocks have been
-//!   read.
+//! - Each type of block (users, accounts, …) is parsed in its own file. `Reader::fields` yields a
+//!   block's known, correctly typed fields. The `gathered` module holds the results until all
+//!   blocks have been read.
 
 mod accounts;
 mod addresses;
@@ -116,7 +117,7 @@ impl FileRequest {
         self.reconfigure(surroundings, &model::predefined())
     }
 
-    /// Loads the file for a server that already has the accounts `known`. Existing accounts keep
+    /// Loads the file for a server that already has the accounts `existing`. Existing accounts keep
     /// their IDs. An account that is no longer in the file remains as an empty entry.
     ///
     /// # Errors
@@ -269,8 +270,8 @@ impl<'a> Field<'a> {
     }
 
     /// Panics, because the table and a parser disagree: the row has no parser, or allows a type
-    /// that its parser does not expect. A test rules this out by giving every row a value of every
-    /// type.
+    /// that its parser does not expect. A parser also calls this for a key name that it does not
+    /// handle. A test rules both out by giving every row a value of every type.
     fn unreachable_type(&self) -> ! {
         unreachable!("{} is not what its row says", self.row.name())
     }
@@ -380,7 +381,7 @@ impl<'a> Reader<'a> {
         true
     }
 
-    /// The maps in a list. Any other element is an error, in which `what` describes the expected
+    /// The maps in a list. Any other element is an error, in which `label` describes the expected
     /// element.
     fn maps(&mut self, list: &'a List, what: &str) -> Vec<Positioned<&'a Map>> {
         let mut maps = Vec::with_capacity(list.elements.len());

@@ -1,6 +1,6 @@
 //! Parses the `mqtt` block.
 //!
-//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
+//! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{listen, port, text};
 use super::cluster::{number, span};

@@ -1,4 +1,4 @@
-//! Parses the OpenID Connect issuers and their rules. *Control path.* Pure.
+//! Parses the OpenID Connect issuers and their rules. *Control path.* No I/O.
 
 use super::gathered::GLOBAL;
 use super::values::wrong_type;
@@ -223,6 +223,8 @@ impl Reader<'_> {
             };
             rule.account = account;
             rule.permissions = rule.permissions.take().or_else(|| defaults.cloned());
+            // Expand the placeholders with dummy values, to report unknown ones now rather than at
+            // login.
             let any = |_: &str| Ok("x".to_owned());
             if let Some(Err(reason)) = rule.permissions.clone().map(|it| it.filled("x", &any)) {
                 self.fault(name.position, reason);

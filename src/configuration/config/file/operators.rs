@@ -1,7 +1,7 @@
 //! Parses the operator mode settings: operators and the account resolver.
 //!
-//! *Control path.* Pure: files are accessed through `Surroundings`. `account_loader` turns the JWTs
-//! into accounts.
+//! *Control path.* It does no I/O itself: files are accessed through `ConfigEnv`. `account_loader`
+//! turns the JWTs into accounts.
 
 use super::{Field, Positioned, Reader};
 use crate::claims::{Operator, Signed, TOKEN_PREFIX, Token, is_public_key, token_in};
@@ -304,14 +304,15 @@ impl Reader<'_> {
         self.reserve_system_account(&trust, system.as_deref(), position);
         trust.pinned_accounts = written.pinned_accounts.map(|pinned| {
             let mut pinned = pinned.value;
-            // The operator must always be able to connect.
+            // The system account is always pinned, so that the operator can always connect.
             pinned.extend(system);
             pinned
         });
         self.draft.trust = Some(trust);
     }
 
-    /// The configured resolver. If there is none and a single operator, its account server is used.
+    /// Returns the configured resolver. If none is configured and there is exactly one operator,
+    /// that operator's account server is used.
     fn choose_resolver(&mut self, written: &Written, position: Position) -> Resolver {
         let of_operator = || match &written.operators[..] {
             [operator] => {
@@ -356,7 +357,8 @@ impl Reader<'_> {
             Resolver::Memory => trust.preloads.get(key).is_some_and(is_valid),
             _ => is_public_key(key, &KeyPairType::Account),
         };
-        // Otherwise the account is reported as not defined.
+        // An account that is not defined here is reported later, when the system account is
+        // resolved.
         if can_be_had && let Ok(id) = self.gathered.define(key) {
             self.gathered.accounts[id.index()].is_former = false;
         }
@@ -439,7 +441,7 @@ impl Reader<'_> {
             return None;
         };
         let rights = &user.claims.rights;
-        // A scoped signing key may make its users bearers through its template.
+        // A scoped signing key may set `bearer_token` for its users through its template.
         let is_scoped = !user.claims.issuer_account.is_empty() && *rights == Default::default();
         if !rights.bearer_token && !is_scoped {
             self.fault(position, "default sentinel must be a bearer token");

@@ -1,8 +1,8 @@
 //! Parses permissions, accepting all of nats-server's aliases for their fields.
 //!
-//! *Control path.* Pure. nats-server ignores an empty allow list, and so allows everything. The
-//! operator may have meant the opposite, so it is rejected here unless the rest of the permissions
-//! makes the intent clear.
+//! *Control path.* No I/O. nats-server ignores an empty allow list, and so allows everything. The
+//! operator may have meant the opposite, so an empty allow list is rejected here unless the rest of
+//! the permissions makes the intent clear.
 
 use super::{Field, Positioned, Reader, grants, subjects};
 use crate::config::duration::parse_duration;
@@ -59,7 +59,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permission
     permissions
 }
 
-/// Handles an empty allow list. `empty` is its key, or `None` if there is no such list.
+/// Handles an empty allow list. `empty_list` is its key, or `None` if there is no such list.
 fn handle_empty_allow(
     reader: &mut Reader<'_>,
     empty: Option<Positioned<&str>>,

@@ -1,6 +1,6 @@
 //! Reads the trusted proxies.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::{Field, Positioned, Reader};
 use crate::config::language::Map;
@@ -19,7 +19,7 @@ fn trusted<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
     for Positioned { position, value } in reader.maps(field.list(), "a trusted proxy") {
         match key(reader, value) {
             Some(key) => keys.push(key),
-            // nats-server reports this when it starts.
+            // nats-server has this error too, but only at startup.
             None => reader.fault(position, "a trusted proxy needs a key"),
         }
     }

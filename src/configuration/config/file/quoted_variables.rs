@@ -1,8 +1,9 @@
 //! Detects secrets that look like a quoted variable, such as `key: "$ARCHIVE_KEY"`. The parser does
 //! not expand variables in quotes, so the secret is the variable's name, which is easy to guess.
 //!
-//! *Control path.* Pure. This is a note rather than an error, because existing stores and archives
-//! are encrypted with such keys. The note never quotes the value, which may be a real password.
+//! *Control path.* No I/O. The finding is a note (a warning that leaves the file valid) rather than
+//! an error, because existing stores and archives are encrypted with such keys. The note never
+//! quotes the value, which may be a real password.
 
 use super::Reader;
 use crate::config::language::{Map, Position, Value};

@@ -38,8 +38,8 @@ impl StoreCipher {
 }
 
 impl StoreKeys {
-    /// Reads only the keys from a configuration file, without validating the rest. The store
-    /// commands need nothing else.
+    /// Reads only the keys from a configuration file, without validating the rest. The commands
+    /// that work on a store offline need nothing else.
     ///
     /// # Errors
     /// If the file cannot be parsed.

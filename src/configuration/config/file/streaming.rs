@@ -1,6 +1,6 @@
 //! Parses the NATS Streaming settings, from the `streaming` block or the top level of a file.
 //!
-//! *Control path.* Pure. The top level is used only if streaming is enabled and the file has no
+//! *Control path.* No I/O. The top level is used only if streaming is enabled and the file has no
 //! such block.
 
 use super::values::wrong_type;
@@ -47,8 +47,9 @@ fn read_channel<'a>(reader: &mut Reader<'a>, pattern: &str, entry: &'a MapEntry)
     channels.push((pattern.to_owned(), own));
 }
 
-/// Reads the limits of one channel. They use the same table rows as the global limits, which store
-/// into one place, so the global values are swapped out meanwhile.
+/// Reads the limits of one channel. A channel's limits use the same option table rows as the global
+/// limits, and those rows always write to `builder.streaming.limits`. The global values are
+/// therefore swapped out while the channel is read.
 fn read_channel_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> ConfiguredLimits {
     let (misplaced, entries): (Vec<_>, _) = map.in_order().into_iter().partition(|(key, _)| {
         let name = find_key(&path("store_limits", key)).map(|row| row.name());

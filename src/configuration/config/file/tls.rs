@@ -1,6 +1,6 @@
 //! Parses `tls` blocks.
 //!
-//! *Control path.* Pure. A block only names files, which the supervisor reads later.
+//! *Control path.* No I/O. A block only names files, which the main thread reads later.
 
 use super::{Field, Positioned, Reader};
 use crate::config::duration::parse_duration;
@@ -285,8 +285,8 @@ fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Positioned<&'a s
     names
 }
 
-/// Whether `wanted` names at least one supported entry. If so, dropping the unsupported ones cannot
-/// allow anything that the list forbids.
+/// Whether `requested` names at least one supported entry. If so, dropping the unsupported ones
+/// cannot allow anything that the list forbids.
 fn has_available(known: &[(&str, Availability)], wanted: &[Positioned<&str>]) -> bool {
     let is_wanted = |name: &str| wanted.iter().any(|one| one.value == name);
     known.iter().any(|(name, availability)| {

@@ -1,13 +1,13 @@
 //! Determines whether a block, or an option that Trunkline does not support, actually enables
 //! anything.
 //!
-//! *Control path.* Pure. Configuration templates emit blocks such as `leafnodes {}` for disabled
+//! *Control path.* No I/O. Configuration templates emit blocks such as `leafnodes {}` for disabled
 //! features. Any value that is not known to mean "off" counts as a request for the feature.
 
 use crate::config::language::{Map, Value};
 
-/// The reason why this value of the option `name` has no effect, or `None` if it has one in
-/// nats-server.
+/// Returns the reason why this value of the option `name` has no effect. Returns `None` if the
+/// value would have an effect in nats-server.
 pub(super) fn no_effect_reason(name: &str, value: &Value) -> Option<&'static str> {
     let is_word = |value: &Value, word: &str| matches!(value, Value::Text(text) if text.eq_ignore_ascii_case(word));
     match (name, value) {

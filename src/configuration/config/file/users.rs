@@ -1,6 +1,6 @@
 //! Parses the users of the `authorization` block and of accounts.
 //!
-//! *Control path.* Pure. `gathered` later checks that names and keys are unique.
+//! *Control path.* No I/O. The `gathered` module later checks that names and keys are unique.
 
 use super::{Field, Positioned, Reader, permissions};
 use crate::claims::is_public_key;

@@ -1,6 +1,6 @@
 //! Parses the values of scalar options.
 //!
-//! *Control path.* Pure. Blocks are parsed by the sibling modules.
+//! *Control path.* No I/O. Blocks are parsed by the sibling modules.
 
 use super::unused::no_effect_reason;
 use super::{Field, Reader};
@@ -33,8 +33,8 @@ impl Reader<'_> {
                 set(draft, *on).map_err(ValueError::from)
             }
             (OptionKind::Switch(_), other) => return Err(wrong_type(key, "true or false", other)),
-            // Clamp instead of failing: the lower limit rejects only lines that no client library
-            // writes.
+            // Clamp an oversized `max_control_line` instead of failing. The clamped limit rejects
+            // only lines that no client library writes.
             (OptionKind::Size(range, zero, set), Value::Integer(number))
                 if row.name() == "max_control_line" && number > range.end() =>
             {

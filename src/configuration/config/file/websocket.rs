@@ -1,6 +1,6 @@
 //! Parses the WebSocket, HTTP gateway and console blocks.
 //!
-//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
+//! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port, text};
 use super::{Field, Positioned, Reader, tls};
@@ -153,6 +153,7 @@ pub(super) fn single_login<'a>(
             _ => part.unreachable_type(),
         }
     }
+    // In this tuple, `true` means that the value is absent.
     let auth = match (user.is_empty(), password.is_empty(), token.is_empty()) {
         (true, true, true) => None,
         (true, true, false) => Some(Auth::Token(token)),
@@ -183,6 +184,7 @@ fn headers<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Vec<(String, String)> {
         };
         let is_line = |text: &&str| text.chars().all(|letter| !letter.is_control());
         match value.filter(is_line) {
+            // An invalid name is reported whatever the value is.
             _ if is_reserved || name.is_empty() || !name.bytes().all(is_letter) => {
                 let reason = format!("websocket: invalid header {} not allowed", shown(name));
                 reader.fault(entry.position, reason);

@@ -1,6 +1,6 @@
 //! Computes nats-server's digest of a configuration.
 //!
-//! *Control path.* Pure. The digest is the SHA-256 of the values as serialized by Go's
+//! *Control path.* No I/O. The digest is the SHA-256 of the values as serialized by Go's
 //! `encoding/json` (sorted keys, HTML characters escaped), followed by a newline. Comments, layout
 //! and key order do not affect it, so two servers with the same digest run the same configuration.
 
@@ -8,7 +8,7 @@ use super::value::{Map, Value};
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 
-/// `sha256:` and 64 hexadecimal digits.
+/// Returns the digest as `sha256:` followed by 64 hexadecimal digits.
 pub fn digest(root: &Map) -> String {
     let mut hasher = Sha256::new();
     write_map(&mut hasher, root);

@@ -1,6 +1,6 @@
 //! Converts a text file to UTF-8.
 //!
-//! *Control path.* Pure. Notepad and PowerShell write UTF-16 and byte order marks.
+//! *Control path.* No I/O. Notepad and PowerShell write UTF-16 and byte order marks.
 
 /// Converts a file's contents to UTF-8 with no byte order mark, and with lines that end in a line
 /// feed. Input other than UTF-16 is not validated, because a comment may be in any encoding.
@@ -20,6 +20,7 @@ pub fn as_utf8(bytes: Vec<u8>) -> Result<Vec<u8>, &'static str> {
     if text.starts_with(BYTE_ORDER_MARK) {
         text.drain(..BYTE_ORDER_MARK.len());
     }
+    // A file without any line feed may end its lines with carriage returns alone.
     if !text.contains(&b'\n') {
         for byte in text.iter_mut().filter(|byte| **byte == b'\r') {
             *byte = b'\n';

@@ -1,6 +1,6 @@
 //! Configuration errors, each with an excerpt of the offending line.
 //!
-//! *Control path.* Pure. Errors go to terminals and logs, so they must contain neither control
+//! *Control path.* No I/O. Errors go to terminals and logs, so they must contain neither control
 //! characters nor secrets. [`quotable`](super::quotable) decides what an error may quote.
 
 use super::quotable::{Shown, hidden_at, redact_quotations, shown_line};
@@ -91,7 +91,7 @@ impl ConfigError {
                 excerpt: shown,
                 indent,
             }),
-            // Truncate, because the reason may quote long names from the file.
+            // Truncate the reason, because it may quote long names from the file.
             reason: redact_url_credentials(&reason)
                 .chars()
                 .take(REASON_MAX)

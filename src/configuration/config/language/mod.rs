@@ -1,6 +1,7 @@
 //! Parses nats-server's configuration language into a tree of values with positions.
 //!
-//! *Control path.* Pure: files and environment variables are accessed through [`Surroundings`].
+//! *Control path.* It does no I/O itself: files and environment variables are accessed through
+//! [`ConfigEnv`].
 //!
 //! - The grammar is nats-server's (`conf/lex.go`, `conf/parse.go`): JSON with `=`, `:` or a space
 //!   after keys, comments, bare words, sizes, block strings, `include` and `$VARIABLE`.

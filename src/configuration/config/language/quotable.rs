@@ -1,6 +1,6 @@
 //! Decides which parts of a file an error may quote, so that no secret reaches a log or terminal.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 //!
 //! - A key is quoted if it is in the option table, or if a value, a map or a list follows it.
 //! - A value is quoted if its key is an option, and neither the value nor the option can be a
@@ -148,6 +148,8 @@ impl Scan<'_> {
             .count();
         let next = self.bytes.get(end + blanks);
         let is_followed = matches!(next, Some(b':' | b'=' | b'{' | b'['));
+        // `None` if the name is not an option, and otherwise whether the option's value may be
+        // quoted.
         let known = may_be_quoted(&name);
         self.at = end;
         if known.is_none() && !is_followed {
@@ -174,7 +176,7 @@ impl Scan<'_> {
         self.pending = Some(known.unwrap_or(inherited));
     }
 
-    /// The position of an opening brace at `at`, skipping whitespace and separators.
+    /// The position of an opening brace at offset `at`, skipping whitespace and separators.
     fn brace_after(&self, at: usize) -> Option<usize> {
         let rest = &self.bytes[at..];
         let skipped = rest.iter().take_while(|byte| b" \t\r\n:=".contains(byte));
@@ -235,8 +237,9 @@ impl Scan<'_> {
     }
 }
 
-/// Redacts quotations of the file from `reason`. It keeps parts that are in `seen`, punctuation,
-/// and names of variables in `hidden`. A long number counts as a quotation.
+/// Redacts the text that `reason` quotes from the file. A long number counts as quoted text too.
+/// Three things are kept: text that is in `quotable`, punctuation, and the names of variables that
+/// occur in `hidden` (the redacted part of the line).
 pub(super) fn redact_quotations(reason: &str, seen: &str, hidden: &str) -> String {
     let mut told = String::with_capacity(reason.len());
     let mut rest = reason;
@@ -264,7 +267,7 @@ pub(super) fn redact_quotations(reason: &str, seen: &str, hidden: &str) -> Strin
     told + rest
 }
 
-/// Whether `content` is in `seen`, as a word or between quotes.
+/// Whether `content` is in `quotable`, as a word or between quotes.
 fn shows(seen: &str, content: &str) -> bool {
     let is_end = |one: char| one.is_whitespace() || ":={}[],;\"'".contains(one);
     seen.split(is_end).any(|word| word == content)

@@ -1,8 +1,8 @@
 //! Parsed values and their positions.
 //!
-//! *Control path.* Pure. A variable's value is shared rather than copied. `weight` and `depth` let
-//! the parser charge for it as if it were copied, which also bounds the cost of any later walk of
-//! the tree.
+//! *Control path.* No I/O. A variable's value is shared rather than copied. `expanded_bytes` and
+//! `depth` let the parser count it towards its limits as if it were copied, which also bounds the
+//! cost of any later walk of the tree.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

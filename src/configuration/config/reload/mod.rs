@@ -1,6 +1,6 @@
 //! Determines which options a reload changes, and whether those changes are allowed.
 //!
-//! *Control path.* Pure. Each table row defines how a change to its option is handled
+//! *Control path.* No I/O. Each table row defines how a change to its option is handled
 //! ([`super::table::Reload`]).
 
 use super::table::{Options, Row, TABLE};
@@ -23,7 +23,7 @@ pub fn changes(old: &Options, new: &Options) -> Result<Vec<String>, String> {
     Ok(lines)
 }
 
-/// Whether only accounts and users have changed.
+/// Whether nothing other than accounts and users has changed.
 pub fn changes_accounts_only(old: &Options, new: &Options) -> bool {
     let with_old_accounts = Options {
         config_file: old.config_file.clone(),

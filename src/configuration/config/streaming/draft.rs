@@ -1,6 +1,6 @@
 //! The streaming options during parsing, and their requirements on JetStream and accounts.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::{ChannelLimits, Streaming};
 use crate::config::jetstream::Jetstream;
@@ -58,7 +58,8 @@ impl ConfiguredLimits {
 }
 
 impl StreamingDraft {
-    /// As in nats-streaming-server, the variable alone does not turn encryption on.
+    /// Overrides the key with `KEY_VARIABLE`, if encryption is configured. As in
+    /// nats-streaming-server, the variable alone does not turn encryption on.
     pub(in crate::config) fn read_key_variable(&mut self, surroundings: &dyn Surroundings) {
         if self.encrypts || self.key.is_some() {
             let key = surroundings.variable(KEY_VARIABLE);
@@ -89,6 +90,7 @@ impl StreamingDraft {
         if !has_place {
             // Use a directory per server, because several servers with memory stores may share a
             // machine.
+            // The directory's name.
             let own = format!("streaming-{}-{port}", self.settings.cluster_id);
             jetstream.store_dir = Some(jetstream.directory().join(own));
         }
@@ -104,7 +106,7 @@ impl StreamingDraft {
         }
     }
 
-    /// Copies the streaming key into `keys`, unless that already has one.
+    /// Copies the streaming key into `keys`, unless `keys` already has a key.
     pub(in crate::config) fn share_key_with(&self, keys: &mut StoreKeys) {
         if let (Some(own), None) = (self.own_key(), &keys.key) {
             keys.key = Some(own.to_owned());

@@ -1,6 +1,6 @@
 //! NATS Streaming options.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 pub(super) mod draft;
 
@@ -24,11 +24,11 @@ pub struct Streaming {
     pub replicas: u8,
     pub heartbeat_interval: Duration,
     pub heartbeat_timeout: Duration,
-    /// Maximum number of consecutive missed heartbeats. The next one closes the client.
+    /// Maximum number of consecutive missed heartbeats. One more miss closes the client.
     pub heartbeat_failures_max: u32,
     /// Whether a duplicate durable replaces the earlier subscription instead of being rejected.
     pub replaces_durables: bool,
-    /// 0 is unlimited.
+    /// Maximum number of channels. 0 means unlimited.
     pub max_channels: u64,
     pub limits: ChannelLimits,
     /// Per-pattern channel limits, with inheritance already applied. The last matching pattern

@@ -1,7 +1,8 @@
 //! The table rows for the fields of blocks: users, permissions, accounts, TLS.
 //!
-//! *Control path.* Pure. A section names a type of block, wherever such a block may appear. If a
-//! field has several keys, parsers and documentation use the first.
+//! *Control path.* No I/O. The part of a key before the dot is its *section*, which names a type of
+//! block wherever that block appears in a file. If a field has several keys, parsers and
+//! documentation use the first.
 
 use super::refused::{ignored, key, switch};
 use super::row::{
@@ -111,7 +112,8 @@ const SECONDS: Shape = Shape {
     sorts: &[ValueType::Integer, ValueType::Float, ValueType::Text],
     shown: "a duration such as \"2s\", or seconds",
 };
-/// The warning catches `2m` without quotes, which is the number two million.
+/// A peer timeout may be a bare number of seconds. The warning above one hour catches `2m` without
+/// quotes, which is the number two million.
 const SILENCE: Seconds = Seconds::Plain {
     unwarned_max: Duration::from_secs(3600),
 };
@@ -120,6 +122,8 @@ const SWITCH_OR_TEXT: Shape = Shape {
     shown: "true, false, auto or a duration in quotes",
 };
 
+/// A row for one field of a block. Each key has the form `section.key`, and `heading` is where the
+/// documentation lists it.
 const fn part(
     heading: &'static str,
     keys: &'static [&'static str],

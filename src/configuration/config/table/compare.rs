@@ -1,6 +1,6 @@
 //! Reload comparisons for options that need more than an "old and new value" message.
 //!
-//! *Control path.* Pure. Each function is the [`Compare`](super::row::Compare) of a row.
+//! *Control path.* No I/O. Each function is the [`Compare`](super::row::Compare) of a row.
 //!
 //! - Messages match nats-server's.
 //! - No message contains a secret.
@@ -22,6 +22,7 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::ids::AccountId;
 
+/// The log lines for a change, or the error that rejects the reload.
 type Lines = Result<Vec<String>, String>;
 
 /// A line for the log, if a value has changed.
@@ -33,7 +34,7 @@ fn line<T: PartialEq>(old: &T, new: &T, text: impl FnOnce() -> String) -> Lines 
 pub(super) fn client_advertise(old: &Options, new: &Options) -> Lines {
     let old = &old.client_advertise;
     let new = &new.client_advertise;
-    // nats-server writes "Reload" here, too.
+    // "Reload" instead of "Reloaded" matches nats-server's message.
     line(old, new, || {
         format!("Reload: client_advertise = {}", new.shown())
     })

@@ -12,8 +12,8 @@
 //!
 //! - The kind is a function in [`super::row`]. The macro supplies its first argument, a setter that
 //!   stores the value in the field.
-//! - A row that needs to do more provides its own setter. If its value is not a single field, it
-//!   has `_` in place of the name and type.
+//! - A row that needs to do more provides its own setter. If the row's value is not stored in a
+//!   single field, the row has `_` in place of the name and type.
 
 macro_rules! options {
     (

@@ -1,6 +1,6 @@
 //! The options under construction, into which rows and blocks store their values.
 //!
-//! *Control path.* Pure. `config::finish` validates a draft and turns it into `Options`.
+//! *Control path.* No I/O. `config::finish` validates the builder and turns it into `Options`.
 
 use super::{Options, TABLE};
 use crate::config::cluster::{Cluster, split_url};
@@ -106,6 +106,8 @@ impl Default for Draft {
         for row in TABLE {
             row.apply_default(&mut draft);
         }
+        // Move the table's default into the options, so that `auth_timeout` counts as not
+        // configured.
         draft.options.auth_timeout = draft.auth_timeout.take().unwrap_or_default();
         draft
     }

@@ -1,10 +1,10 @@
 //! The option table. Each row fully describes an option: field, type, flags, keys, range, default,
 //! help text and reload behaviour.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 //!
 //! - To add an option, add a row here and the code that uses its field. `declare` documents the
-//!   syntax.
+//!   syntax. In a row's setter, `draft` is the `OptionsBuilder`.
 //! - The fields of blocks (users, accounts, TLS) have their rows in [`blocks`].
 //! - The keys and flags of NATS Streaming have their rows in `streaming`.
 //! - nats-server options that are rejected or ignored are in `refused`.
@@ -744,11 +744,11 @@ const COUNT_MAX: i64 = u32::MAX as i64;
 /// The upper bound of durations. A year is long enough for any timer, and far from overflowing.
 const SPAN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 const MINUTE: Duration = Duration::from_secs(60);
-/// nats-server's minimum `lame_duck_duration` in a configuration file. It has no flag for it. Our
-/// flag accepts less, with a warning, so that tests need not wait.
+/// nats-server's minimum `lame_duck_duration` in a configuration file. nats-server has no such
+/// flag. Trunkline's flag accepts less, with a warning, so that tests need not wait.
 pub(super) const LAME_DUCK_DURATION_MIN: Duration = Duration::from_secs(30);
-/// The upper bound of `max_control_line`. The index and the lanes store the lengths of subjects and
-/// arguments in 16 bits, where nats-server has 31.
+/// The upper bound of `max_control_line`. The index and the lanes (the queues between shards) store
+/// the lengths of subjects and arguments in 16 bits. nats-server's limit has 31 bits.
 const CONTROL_LINE_MAX: i64 = SUBJECT_BYTES_MAX as i64;
 /// The upper bound of `max_closed_clients`. Each record takes about 500 bytes.
 const CLOSED_MAX: i64 = 1_000_000;
@@ -769,7 +769,8 @@ fn without_brackets(host: &str) -> &str {
     inner.filter(|inner| inner.contains(':')).unwrap_or(host)
 }
 
-/// Converts a configured port. As in nats-server, 0 means no port and -1 a free one.
+/// Converts a configured port. As in nats-server, 0 means no port (`None`), and -1 means any free
+/// port (`Some(0)`).
 fn monitor_port(port: i64) -> Option<u16> {
     u16::try_from(port.max(0)).ok().filter(|_| port != 0)
 }

@@ -1,6 +1,7 @@
 //! nats-server options that Trunkline rejects by name, or accepts but ignores.
 //!
-//! *Control path.* Pure. When a rejected option becomes supported, its row moves to the main table.
+//! *Control path.* No I/O. When a rejected option becomes supported, its row moves to the main
+//! table.
 
 use super::row::{Effect, Expected, Group, OptionKind, Reload, Row, of_kind};
 
@@ -47,7 +48,8 @@ pub(super) const fn switch(keys: &'static [&'static str]) -> Row {
     }
 }
 
-/// A key that is accepted with a note. `why` is appended to "has no effect".
+/// A key that is accepted with a note (a warning that leaves the file valid). `reason` is appended
+/// to "has no effect".
 pub(super) const fn ignored(
     keys: &'static [&'static str],
     expected: Expected,

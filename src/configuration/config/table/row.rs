@@ -1,11 +1,11 @@
 //! A row of the option table: how the value is parsed, where it is stored, and how a reload handles
 //! a change.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 //!
-//! - Zero selects the default wherever it does in nats-server ([`Zero::Default`]), and is taken
-//!   literally elsewhere.
-//! - A rejected value leaves the draft unchanged.
+//! - Zero selects the default wherever it does in nats-server ([`ZeroMeaning::Default`]), and is
+//!   taken literally elsewhere.
+//! - A rejected value leaves the builder unchanged.
 
 use super::Options;
 use super::draft::Draft;
@@ -110,12 +110,14 @@ pub enum Seconds {
     Refused { min: Duration },
 }
 
+/// What a configured 0 means for a numeric option: the option's default, or the number 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Zero {
     Default,
     Itself,
 }
 
+/// The action that a flag requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
     Help,
@@ -271,7 +273,8 @@ impl Row {
                 self.set(draft, self.default)
             };
         }
-        // Round up, because a shard's clock has millisecond resolution.
+        // Raise a shorter duration to one millisecond, because a shard's clock has millisecond
+        // resolution.
         let value = value.max(MILLISECOND);
         if !range.contains(&value) {
             let reason = format!("must be {}", format_duration_range(range));

@@ -1,6 +1,6 @@
 //! Looks up rows by flag or key, and determines which values may be secrets.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::blocks::BLOCKS;
 use super::refused::REFUSED;
@@ -44,7 +44,8 @@ pub fn may_be_quoted(key: &str) -> Option<bool> {
             );
             for name in row.keys.iter().flat_map(|key| key.split('.')) {
                 let is_secret = SECRETS.iter().any(|word| name.contains(word)) || name == "ns";
-                // The URL of a route may have a password.
+                // Encryption keys are secret, and the URLs in routes, remotes and gateways may
+                // contain passwords.
                 let may = is_known
                     && !matches!(
                         name,

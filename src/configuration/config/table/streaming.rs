@@ -1,7 +1,7 @@
 //! The table rows for NATS Streaming: the keys of the `streaming` block, and the flags of
 //! nats-streaming-server.
 //!
-//! *Control path.* Pure. Each of these flags enables streaming. `--max_subs` is not among them,
+//! *Control path.* No I/O. Each of these flags enables streaming. `--max_subs` is not among them,
 //! because on its own it limits a NATS client.
 
 use super::blocks::MAP;
@@ -181,6 +181,8 @@ impl Row {
     }
 }
 
+/// Declares a nats-streaming-server option that is rejected. `takes_value` is `false` for a boolean
+/// flag, and `replacement` says what to use instead.
 const fn replaced(keys: Names, takes_value: bool, instead: &'static str) -> Row {
     Row {
         group: Group::Replaced,

@@ -1,6 +1,6 @@
 //! How each option type stores a value, and how it is formatted in nats-server's log.
 //!
-//! *Control path.* Pure.
+//! *Control path.* No I/O.
 
 use super::row::Stored;
 use crate::config::duration::GoDuration;
@@ -45,8 +45,8 @@ impl Store<Duration> for Duration {
     }
 }
 
-/// Implements `Store` for unsigned integers. Where a row's range starts at -1, nats-server treats
-/// that like 0.
+/// Implements `Store` for unsigned integers. Some rows allow -1, which is stored as 0, because
+/// nats-server treats the two alike.
 macro_rules! numbers {
     ($($type:ty)*) => {$(
         impl Store<i64> for $type {

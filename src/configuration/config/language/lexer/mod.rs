@@ -1,8 +1,8 @@
 //! Splits bytes into keys, scalars and punctuation.
 //!
-//! *Control path.* Pure. The parser drives the lexer, because the same bytes mean different things
-//! in a key, in a value and after a value. The lexer never panics, and each call consumes at least
-//! one byte or fails.
+//! *Control path.* No I/O. The parser drives the lexer, because the same bytes mean different
+//! things in a key, in a value and after a value. The lexer never panics, and each call consumes at
+//! least one byte or fails.
 
 mod scalar;
 mod typography;
@@ -83,7 +83,7 @@ impl<'a> Lexer<'a> {
         self.bytes.get(self.at).copied()
     }
 
-    /// Consumes the next byte if it is `wanted`.
+    /// Consumes the next byte if it is `expected`.
     pub(super) fn take(&mut self, wanted: u8) -> bool {
         let found = self.peek() == Some(wanted);
         if found {
@@ -150,8 +150,8 @@ impl<'a> Lexer<'a> {
         is_comment
     }
 
-    /// Reads a quoted or bare key. The flag is `true` for the bare word `include` followed by
-    /// whitespace.
+    /// Reads a quoted or bare key. The returned boolean is `true` for the bare word `include`
+    /// followed by whitespace.
     pub(super) fn key(&mut self) -> Lexed<(Rc<str>, bool)> {
         let start = self.position();
         if let Some(quote @ (b'"' | b'\'')) = self.peek() {
@@ -226,12 +226,14 @@ impl<'a> Lexer<'a> {
         }
     }
 
+    /// The length in bytes of the next character, if it is whitespace, including a newline.
     fn space_length(&self) -> Option<usize> {
         let rest = &self.bytes[self.at..];
         let first = *rest.first()?;
         if first.is_ascii() {
             return matches!(first, b'\t'..=b'\r' | b' ').then_some(1);
         }
+        // Every non-ASCII whitespace character has two or three bytes in UTF-8.
         let letter = (2..=3).find_map(|length| {
             let bytes = rest.get(..length)?;
             std::str::from_utf8(bytes).ok()?.chars().next()

@@ -1,7 +1,8 @@
 //! Lexes scalars: the four forms of strings, booleans, numbers, sizes, dates and variables.
 //!
-//! *Control path.* Pure. Like nats-server's lexer, it dispatches on the first character. A digit or
-//! a minus sign starts a number, which may still turn out to be an address, a date or a bare word.
+//! *Control path.* No I/O. Like nats-server's lexer, it dispatches on the first character. A digit
+//! or a minus sign starts a number, which may still turn out to be an address, a date or a bare
+//! word.
 
 use super::{Lexed, Lexer, Position, Scalar, Value, is_line_end, parse_size, syntax_error_at};
 use crate::config::size::advice_for_fraction;
@@ -181,6 +182,7 @@ impl Lexer<'_> {
     /// Reads the rest of a bare word that starts at `from`.
     fn bare(&mut self, start: Position, from: usize) -> Lexed<Scalar> {
         let mut bytes = self.bytes[from..self.at].to_vec();
+        // After an escape or a quote, the text is always a string, never a boolean or a variable.
         let mut is_word = true;
         loop {
             match self.peek() {
@@ -266,7 +268,8 @@ impl Lexer<'_> {
         self.at - from
     }
 
-    /// Unlike in nats-server, `]` ends a number. nats-server therefore rejects `[1]`.
+    /// Whether the next character ends a number. Here `]` does. In nats-server it does not, so
+    /// nats-server rejects `[1]`.
     fn is_at_end_of_number(&self) -> bool {
         let is_end = |byte: u8| is_line_end(byte) || b"};,]".contains(&byte);
         self.peek().is_none_or(is_end) || self.blank_length().is_some()

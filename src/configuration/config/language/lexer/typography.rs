@@ -1,9 +1,9 @@
 //! Diagnoses the typographic characters that word processors, chats and web pages insert into a
 //! copied configuration.
 //!
-//! *Control path.* Pure. nats-server treats them as part of a word, so a password in curly quotes
-//! silently gains two characters. Inside straight quotes and in environment variables, any
-//! character is taken literally.
+//! *Control path.* No I/O. nats-server treats such characters as part of a word, so a password in
+//! curly quotes silently gains two characters. Inside straight quotes and in environment variables,
+//! any character is taken literally.
 
 use super::{Lexed, Lexer, Position, SyntaxError, syntax_error_at};
 use trunkline_base::visible::is_hidden;

@@ -1,8 +1,8 @@
 //! Builds the tree of keys and values, resolving includes and variables.
 //!
-//! *Control path.* Pure. Open maps and lists are kept on an explicit stack, so deep nesting cannot
-//! overflow the thread's stack. Only includes and environment variables re-enter the parser, and
-//! the length of their chains is limited.
+//! *Control path.* No I/O. Open maps and lists are kept on an explicit stack, so deep nesting
+//! cannot overflow the thread's stack. Only includes and environment variables re-enter the parser,
+//! and the length of their chains is limited.
 //!
 //! A variable is looked up among the earlier keys of the enclosing maps, innermost first, and then
 //! in the environment. The value of an environment variable is itself parsed in this language. An
@@ -183,7 +183,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         let is_root = self.open.len() == 1;
         let position = self.lexer.position();
         match self.lexer.peek() {
-            // nats-server does not require the closing brace of braces around the whole file.
+            // If the whole file is wrapped in braces, nats-server does not require the closing one.
             None if is_root => return Ok(Next::Done),
             None => return Err(self.unclosed("map").into()),
             Some(b'{') if is_root => {
@@ -384,7 +384,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         &mut self.open[last]
     }
 
-    /// Stores a value and charges its size against the limit.
+    /// Stores a value and charges its size against `EXPANDED_BYTES_MAX`.
     fn put(&mut self, position: Position, value: Value) -> Lexed<()> {
         self.check_depth(position, value.depth())?;
         self.charge(position, value.weight())?;

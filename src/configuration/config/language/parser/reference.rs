@@ -1,7 +1,7 @@
 //! Resolves variables, environment variables and includes.
 //!
-//! *Control path.* Pure. A variable's value is charged as if it were written out. An included file
-//! gets its own parser, and cannot see the keys of the file that includes it.
+//! *Control path.* No I/O. A variable's value counts towards the size limit as if it were written
+//! out. An included file gets its own parser, and cannot see the keys of the file that includes it.
 
 use super::super::quotable::redact_quotations;
 use super::{
@@ -78,8 +78,8 @@ impl Parser<'_, '_> {
                 }
                 None => Err(unusable("it is empty")),
             },
-            // The value may be a secret, so redact it from the reason. That includes names of other
-            // variables, which may really be secrets too.
+            // The value may be a secret, so redact it from the reason. Names of other variables are
+            // redacted too, because a secret that starts with `$` looks like such a name.
             Err(
                 ParseFailure::Here(SyntaxError { reason, .. })
                 | ParseFailure::Elsewhere(ConfigError { reason, .. }),
@@ -154,7 +154,7 @@ impl Parser<'_, '_> {
     }
 }
 
-/// Resolves `path` relative to the directory of the file `from`, normalized like Go's
+/// Resolves `path` relative to the directory of the file `including_file`, normalized like Go's
 /// `filepath.Join`. Unlike in nats-server, an absolute path stays absolute.
 fn join(from: &str, path: &str) -> String {
     let folder = from.rsplit_once('/').map_or("", |(folder, _)| folder);
