@@ -1,12 +1,13 @@
 //! Decides when a leader sends its commit index to its followers. *Hot path.*
 //!
 //! Every append carries the commit index. Under load the next append follows soon, so an empty
-//! append and its response would only double the number of frames. A leader whose last proposal
-//! closely followed a commit therefore waits briefly for the next proposal.
+//! append and its response would only double the number of frames (messages between members). A
+//! leader whose last proposal closely followed a commit therefore waits briefly for the next
+//! proposal.
 //!
 //! Gain: without this, `stream-publish-1 --replicas 3` uses 15 % more CPU time.
 //!
-//! Invariant: a commit index is sent at most [`DELAY`] after the leader learns it.
+//! Invariant: a commit index is sent at most [`MAX_DELAY`] after the leader learns it.
 
 use super::{Body, Group};
 use raft::eraftpb::MessageType;
@@ -21,6 +22,7 @@ pub(super) struct CommitNotice {
     committed_at: Option<Now>,
     /// The commit index that has been sent to all followers.
     told: u64,
+    /// Whether the last proposal came within `MAX_DELAY` of a commit.
     is_busy: bool,
     due_at: Option<Now>,
 }
@@ -31,8 +33,8 @@ const DELAY: Duration = Duration::from_millis(1);
 
 impl Group {
     /// Sends the commit index to the followers, unless an append is likely to carry it soon.
-    /// Returns the time of the next call. An owner that uses this must call it before every drain
-    /// of the outbox.
+    /// Returns when it must be called next. Once the group's owner has called this method, it must
+    /// call it before every drain of the outbox.
     pub fn announce_commit(&mut self, now: Now) -> Now {
         self.node.skip_bcast_commit(true);
         if !self.is_leader() {

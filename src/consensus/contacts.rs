@@ -1,4 +1,5 @@
-//! Tracks the members from which frames were received, and pending join requests. *Hot path.*
+//! Tracks the members from which frames (messages within the Raft group) were received, and pending
+//! join requests. *Hot path.*
 
 use super::{Members, Peer};
 use std::time::Duration;
@@ -7,7 +8,8 @@ use trunkline_base::clock::Now;
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
     heard: Vec<Contact>,
-    /// Pending join requests, at most one per server. Only a leader has any.
+    /// Pending join requests, as `(server, member id)`. There is at most one per server. Only a
+    /// leader has any.
     joining: Vec<(Peer, u64)>,
 }
 
@@ -44,7 +46,7 @@ impl Contacts {
         });
     }
 
-    /// Records that the member's last frame reported that it is not replacing existing files.
+    /// Records that the member has asked to join, and is not replacing existing files.
     pub(super) fn note_empty(&mut self, member: u64) {
         let mut known = self.heard.iter_mut();
         if let Some(contact) = known.find(|it| it.member == member) {

@@ -2,7 +2,8 @@
 //! path.*
 //!
 //! Most lines come from the `raft` crate. It logs to an `slog` drain, which has no reference to its
-//! group, so the two share a buffer. The group's owner moves the lines to the server's log.
+//! group, so the drain and the group share a buffer. The group's owner moves the lines to the
+//! server's log.
 #![expect(
     clippy::disallowed_types,
     reason = "slog needs a drain that is Sync. Only the thread of the group takes this lock"
@@ -19,7 +20,7 @@ const LINES_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct DebugLog {
-    /// Lets the owner skip the lock in turns without new lines.
+    /// Lets the owner skip the lock when there are no new lines.
     has_lines: AtomicBool,
     lines: Mutex<Vec<Line>>,
 }
@@ -98,7 +99,7 @@ impl Group {
         self.debug_log.add(member, text);
     }
 
-    /// Drains the buffered lines into `take`. A line about a member gets the name of that member's
+    /// Drains the buffered lines into `emit`. A line about a member gets the name of that member's
     /// server appended.
     #[inline]
     pub fn take_debug_lines(&self, known_peers: &Peers, mut take: impl FnMut(String)) {

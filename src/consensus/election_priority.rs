@@ -6,7 +6,7 @@
 //!   candidate repeats its request in the same term, and its voters neither start nor support
 //!   another election.
 //!
-//! Invariant: no member waits for one election longer than `timeouts` allows.
+//! Invariant: no member waits for one election longer than the limits in the `timeouts` module.
 
 use super::timeouts::WaitTime;
 use super::{Group, Member, Peers, majority};
@@ -27,6 +27,8 @@ pub(super) struct Election {
 impl Group {
     /// The election priority of a member. Lower values campaign earlier.
     pub(super) fn election_priority_of(&self, id: u64) -> (bool, u64) {
+        // The member that this one last voted for, usually the previous leader, yields `false` and
+        // sorts first.
         (id != self.node.raft.vote, id)
     }
 
@@ -89,7 +91,7 @@ impl Group {
             return;
         }
         // A request or its response may have been lost. Resending is safe: a voter repeats its
-        // answer.
+        // response.
         let own = self.identity().member;
         let term = self.term();
         let (index, log_term) = self.last();
@@ -117,9 +119,12 @@ impl Group {
         if request.term <= raft.term {
             return true;
         }
+        // While an election is open, support only the candidate that already has this member's
+        // vote.
         if election.is_open && election.term == raft.term {
             return request.from == raft.vote;
         }
+        // Yield to a candidate of higher priority whose log is up to date.
         if raft.leader_id == raft::INVALID_ID
             && self.election_priority_of(request.from) < self.election_priority_of(raft.id)
             && raft.raft_log.is_up_to_date(request.index, request.log_term)

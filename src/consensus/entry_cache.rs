@@ -16,6 +16,7 @@ pub(super) const LAST_PART: u8 = 1;
 /// Entry kind: a part that further parts follow. If a new term starts first, all parts are
 /// discarded.
 pub(super) const PART: u8 = 2;
+/// Entry kind: a membership change, which contains the new list of members.
 pub(super) const MEMBERS: u8 = 3;
 
 /// Upper bound for terms and indexes. No group lives long enough to reach it.
@@ -39,10 +40,11 @@ pub(super) struct Digest {
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
     pub(super) hard: HardState,
-    /// See `suspects`. Persisted together with the vote.
+    /// Whether, and why, this member may have lost the tail of its log (see `suspects`). Persisted
+    /// together with the vote.
     pub(super) suspicion: trunkline_wal::Suspicion,
-    /// The index and term of the entry before the first cached one, and the membership at that
-    /// index.
+    /// The *base*: the index and term of the entry before the first cached one. `members` is the
+    /// membership at that index.
     pub(super) base: (u64, u64),
     pub(super) members: Members,
     entries: VecDeque<Entry>,
@@ -58,9 +60,11 @@ pub(super) struct EntryCache {
     pub(super) behind: RefCell<BTreeSet<u64>>,
 }
 
-/// Includes the index, so that the digest depends on the order of the entries.
+/// An entry's checksum. It includes the index, so that the digest depends on the order of the
+/// entries.
 fn checksum(entry: &Entry) -> u64 {
     let content = entry.term << 32 | u64::from(crc32c::crc32c(&entry.data));
+    // An odd multiplier loses no bits.
     content.wrapping_mul(entry.index << 1 | 1)
 }
 
@@ -77,12 +81,12 @@ pub(super) fn write_entries<'a>(entries: impl Iterator<Item = &'a Entry>, out: &
     }
 }
 
-/// Decodes the output of `write_entries`. `before` is the index and term of the preceding entry.
+/// Decodes the output of `write_entries`. `previous` is the index and term of the preceding entry.
 pub(super) fn read_entries(rest: &[u8], before: (u64, u64)) -> Option<Vec<Entry>> {
     read_entries_with(rest, before, Bytes::copy_from_slice)
 }
 
-/// Like [`read_entries`], but `keep` decides whether an entry's data is copied or shared.
+/// Like [`read_entries`], but `to_bytes` decides whether an entry's data is copied or shared.
 pub(super) fn read_entries_with(
     mut rest: &[u8],
     (mut index, mut term): (u64, u64),
@@ -112,7 +116,7 @@ pub(super) fn read_entries_with(
     Some(entries)
 }
 
-/// Whether this entry was lost to corruption in the write-ahead log.
+/// Whether this entry is a *hole*: one that was lost to corruption in the write-ahead log.
 #[inline]
 pub(super) fn is_hole(entry: &Entry) -> bool {
     entry.data == trunkline_wal::Entry::HOLE
@@ -156,6 +160,7 @@ impl EntryCache {
                 break;
             }
             if *term.get_or_insert(entry.term) != entry.term {
+                // A new term started in the middle of a proposal, so skip the parts so far.
                 return Next::Entry(entry.index - 1, Proposal::default());
             }
             match entry.data.split_first() {
@@ -201,7 +206,8 @@ impl EntryCache {
         (term, members.unwrap_or_else(|| self.members.clone()))
     }
 
-    /// Returns `None` if `index` is before the base or after the last entry.
+    /// The digest of the log up to `index`. Returns `None` if `index` is before the base or after
+    /// the last entry.
     pub(super) fn digest_at(&self, index: u64) -> Option<Digest> {
         let sum = match usize::try_from(index.checked_sub(self.base.0)?).ok()? {
             0 => self.digest.sum,
@@ -246,8 +252,8 @@ impl EntryCache {
         }
     }
 
-    /// Drops entries up to `index` while the cache is larger than `bytes`. Continues to the last
-    /// part of a proposal once it has dropped the first.
+    /// Drops entries up to `index` while the cache is larger than `bytes_max`. Once the first part
+    /// of a proposal is dropped, so are the rest.
     pub(super) fn trim(&mut self, index: u64, bytes: usize) {
         let mut is_amid = false;
         while self.base.0 < index
@@ -366,8 +372,8 @@ impl Storage for EntryCache {
         Ok(self.last().0)
     }
 
-    /// Only records that the member needs a snapshot. The owner sends the snapshot itself, and the
-    /// receiver then informs its own raft-rs node.
+    /// Only records that the member needs a snapshot. The group's owner sends the snapshot itself,
+    /// and the receiver then informs its own raft-rs node.
     fn snapshot(&self, _: u64, to: u64) -> raft::Result<Snapshot> {
         self.behind.borrow_mut().insert(to);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))

@@ -17,8 +17,8 @@
 //!
 //! Either side of the fork may be leading. So at first a member only *rejects* a leader with a
 //! different history: it ignores that leader's frames and does not vote for it. If a majority does
-//! so, it elects a leader from its own side. The member gives up if the leader makes progress
-//! without it.
+//! so, it elects a leader from its own side. If the leader makes progress without the member, the
+//! member gives up and counts as forked.
 //!
 //! The extra data travels in fields that raft-rs leaves at zero and that earlier releases ignore:
 //!
@@ -79,8 +79,8 @@ struct Rejected {
     since: Now,
 }
 
-/// How long a member rejects a leader before it gives up. A leader that was paused assumes that it
-/// has a majority until the others have elected a new one.
+/// How long a member rejects a leader before it gives up. The delay is needed because a leader that
+/// was paused assumes that it has a majority until the others have elected a new one.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
 
 /// The index of the entry whose term and digest a leader's message carries.
@@ -145,6 +145,8 @@ impl Group {
         match (message.msg_type, rejected) {
             (MsgRequestPreVote | MsgRequestVote, Some(_)) => {}
             (kind @ (MsgAppend | MsgHeartbeat), Some(it)) if it.leader.1 == message.term => {
+                // `index == 1` means that the rejected leader has committed without this member, so
+                // give up.
                 if kind == MsgHeartbeat
                     && message.index == 1
                     && now.since(it.since) >= GIVE_UP_AFTER
@@ -158,8 +160,8 @@ impl Group {
         true
     }
 
-    /// Whether `message` shows a second leader in the current term. Only a new term can separate
-    /// the two.
+    /// Whether `message` shows a second leader in the current term. Only a new term can resolve
+    /// that.
     fn has_second_leader(&self, message: &Message) -> bool {
         let known = self.node.raft.leader_id;
         message.term == self.term()
@@ -191,6 +193,8 @@ impl Group {
         self.wake(now);
     }
 
+    /// Whether a leader's append or heartbeat proves that its history differs from this member's.
+    /// May adopt the leader's digest.
     fn shows_fork(&mut self, message: &Message) -> bool {
         let Some(index) = named_index(message).filter(|_| message.log_term > 0) else {
             return false;

@@ -26,7 +26,7 @@ pub struct Frame {
 #[derive(Debug)]
 pub enum Body {
     Raft(Message),
-    /// The last heartbeat before the group quiesces.
+    /// The last heartbeat before the group quiesces (stops sending heartbeats while it is idle).
     Quiesce(Message),
     /// A join request. The sender knows no leader, and may not be a member.
     Join {
@@ -50,7 +50,7 @@ pub enum Body {
         term: u64,
         index: u64,
     },
-    /// The response to `ReadQuestion`, from the leader of `term`.
+    /// The response to `ReadIndexRequest`, from the leader of `term`.
     ReadAnswer {
         answer: ReadIndex,
         term: u64,
@@ -75,7 +75,8 @@ pub enum SnapshotStep {
         /// do not send this.
         takes_checks: bool,
     },
-    /// A chunk of a slice. Chunks are numbered from 1, and number 0 cancels the snapshot.
+    /// A chunk of a slice, which is one batch of the snapshot's data. `is_last` marks the slice's
+    /// last chunk. Chunks are numbered from 1, and number 0 cancels the snapshot.
     Piece {
         number: u64,
         is_last: bool,
@@ -110,7 +111,8 @@ pub enum RepairStep {
     Fork { time: u64 },
     /// The leader has recorded the loss caused by that fork.
     ForkNoted,
-    /// A [`crate::Testimony`]. The frame's sequence field carries the testimony's index.
+    /// A [`crate::Testimony`]: a returning voter's report on the end of its log. The frame's
+    /// sequence field carries the testimony's index.
     Testimony {
         member: u64,
         last_term: u64,
@@ -146,7 +148,8 @@ const REPAIR: u8 = 26;
 /// for a leadership transfer.
 const CONTEXT_BYTES_MAX: usize = 32;
 
-/// Maximum size of a frame, excluding its entries or chunk data.
+/// Maximum size of a frame, excluding its entries or chunk data: the version and kind, 11 varints
+/// of up to 10 bytes, and the context with its length.
 const HEAD_BYTES_MAX: usize = 2 + 11 * 10 + 1 + CONTEXT_BYTES_MAX;
 
 impl Frame {
@@ -157,8 +160,8 @@ impl Frame {
         Some(out)
     }
 
-    /// Appends the encoded frame to `out`, or nothing for a local message. `put` is called to emit
-    /// the data of each entry or chunk.
+    /// Appends the encoded frame to `out`, or nothing for a local message. `write_payload` is
+    /// called to emit the data of each entry or chunk.
     pub(super) fn write_around(
         &self,
         out: &mut Vec<u8>,
@@ -239,6 +242,8 @@ impl Frame {
 
     /// An upper bound on the encoded size.
     pub fn size_max(&self) -> usize {
+        // An entry's term and length, like a gap's bounds, are two varints of at most 10 bytes
+        // each.
         let payload = match &self.body {
             Body::Raft(it) => it.entries.iter().map(|entry| entry.data.len() + 20).sum(),
             Body::Snapshot(_, SnapshotStep::Piece { bytes, .. })
@@ -390,6 +395,7 @@ impl RepairStep {
     }
 }
 
+/// Decodes and validates the body of a frame that carries a raft-rs message.
 fn message(
     msg_type: MessageType,
     from: u64,

@@ -1,7 +1,8 @@
 //! The Raft log format of stores that predate the write-ahead log. *Used at startup and by the
 //! store commands.*
 //!
-//! Each Raft log is a [`Log`] in its own directory, with no messages and a single state.
+//! Each Raft log is a [`Log`] in its own directory, with no messages and a single state. That state
+//! has an initial value, followed by a list of changes.
 //!
 //! ```text
 //! value:  cluster, group, member, base index, base term, members, then as a change
@@ -25,6 +26,7 @@ pub fn directory_for(stream: &str, number: u64) -> Arc<StreamDirectory> {
     Arc::new(StreamDirectory {
         account: RAFT_ACCOUNT.to_owned(),
         stream: stream.to_owned(),
+        // A Raft log's directory number is the bitwise complement of its stream's.
         number: !number,
     })
 }

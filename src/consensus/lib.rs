@@ -1,5 +1,6 @@
 //! Consensus among the replicas of a log, built on TiKV's `raft` crate (raft-rs). No other crate
-//! depends on raft-rs. Entries are opaque to a group.
+//! depends on raft-rs. Entries are opaque to a group. A *frame* is a message between two members of
+//! a group.
 //!
 //! | file | what it does |
 //! |---|---|

@@ -1,11 +1,11 @@
-//! Liveness data on other servers. *Hot path: `PeerLiveness::note_bytes`.*
+//! Liveness data on other servers. *Hot path: `PeerLiveness::record_bytes`.*
 //!
 //! The links to a server can be on any shard, so they record activity in atomics that all threads
 //! share. The failure detector reads these, and adds information from heartbeats. Groups read the
 //! result directly, so a server that is briefly slow neither changes the peer list nor wakes any
 //! group.
 //!
-//! Invariant: timestamps only increase, and no promise depends on any of them.
+//! Invariant: timestamps only increase, and no safety guarantee depends on any of them.
 #![allow(
     clippy::disallowed_types,
     reason = "a shard takes the lock once per link, and finds it free or held for some microseconds"
@@ -51,6 +51,7 @@ impl Liveness {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let peer = Peer::named(server_name);
         if !all.contains_key(&peer) {
+            // Before adding a server, drop those for which no handle is left.
             all.retain(|_, seen| Arc::strong_count(seen) > 1);
         }
         PeerLiveness(Some(Arc::clone(all.entry(peer).or_default())))
@@ -58,7 +59,7 @@ impl Liveness {
 }
 
 impl PeerLiveness {
-    /// A server whose last heartbeat is older than this has missed two.
+    /// A server whose last heartbeat is older than this has missed two heartbeats.
     pub const LATE_AFTER: Duration = Duration::from_millis(750);
 
     /// Records that bytes arrived from the server, on any link.
@@ -102,8 +103,8 @@ impl PeerLiveness {
         seen.is_disk_stalled.store(is_disk_stalled, Relaxed);
     }
 
-    /// Sets whether the failure detector wants the kernel's view of the links when the server is
-    /// silent.
+    /// Sets whether the failure detector wants the links' TCP state (see `record_tcp_info`) when
+    /// the server is silent.
     pub fn set_watched(&self, is_watched: bool) {
         if let Some(seen) = &self.0 {
             seen.is_watched.store(is_watched, Relaxed);

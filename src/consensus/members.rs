@@ -7,8 +7,8 @@ use trunkline_base::codec::{Put, Take};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// A random id, which is odd for a replica of a stream. It lives only as long as the replica's
-    /// data.
+    /// A random id, which is odd for a replica of a stream. A replica that loses its data gets a
+    /// new id.
     pub id: u64,
     pub peer: Peer,
     /// `false` for a learner.
@@ -33,7 +33,8 @@ impl Member {
     }
 }
 
-/// The members, in the order in which they joined. Empty on a member that has no snapshot yet.
+/// The members, in the order in which they joined. The list is empty on a joining member that has
+/// not received a snapshot yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members(pub Vec<Member>);
 

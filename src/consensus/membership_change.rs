@@ -34,7 +34,8 @@ pub enum MembershipChange {
 pub(super) struct CatchUpRound(Option<(u64, Now)>);
 
 impl CatchUpRound {
-    /// Returns the goal, after starting a new round if the last one has ended.
+    /// Returns the commit index that learners must reach. Starts a new round if the last one has
+    /// ended.
     fn goal(&mut self, committed: u64, now: Now) -> u64 {
         self.0.take_if(|(_, began)| now.since(*began) >= ROUND_MAX);
         self.0.get_or_insert((committed, now)).0
@@ -48,13 +49,13 @@ const LAG_MAX: u64 = 16;
 /// A member that has sent a frame within this time is eligible for a leadership transfer.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// The smallest number of voters whose majority is also a majority of `wanted` servers.
+/// The smallest number of voters whose majority is also a majority of `target_count` servers.
 pub fn voters_needed(wanted: usize) -> usize {
     (2 * (majority(wanted) - 1)).max(1)
 }
 
 impl Group {
-    /// Proposes the next step towards `wanted`, if one is possible.
+    /// Proposes the next step towards `targets`, if one is possible.
     pub fn change_membership(
         &mut self,
         wanted: &[Peer],
@@ -89,7 +90,8 @@ impl Group {
 
     /// Adds a placeholder voter for an absent server, if that is the only way to make every commit
     /// require a majority of the desired servers. The placeholder never responds. When the server
-    /// arrives, it replaces the placeholder as it would replace its own voter after a disk loss.
+    /// arrives, it replaces the placeholder in the same way that it would replace its own former
+    /// voter after losing its disk.
     pub fn add_stand_in(&mut self, wanted: &[Peer], known_peers: &Peers, random: u64, now: Now) {
         let members = self.members();
         let up = members.voters().filter(|it| known_peers.is_up(it.peer));
@@ -101,6 +103,7 @@ impl Group {
             return;
         }
         let absent = wanted.iter().filter(|it| !self.has_voters_on(&[**it]));
+        // `false` sorts first, so a server that is down is preferred.
         let peer = absent.copied().min_by_key(|it| known_peers.is_up(*it));
         let stand_in = peer.map(|peer| Member::stand_in(peer, random));
         if let Some(stand_in) = stand_in.filter(|it| members.get(it.id).is_none()) {
@@ -146,6 +149,7 @@ impl Group {
             && wanted.iter().any(is_waiting)
     }
 
+    /// The membership after the next step towards `targets`, or `None` if no step is possible now.
     fn next_members(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Option<Members> {
         let own = self.identity().member;
         let members = self.members().clone();
@@ -176,8 +180,8 @@ impl Group {
             };
             return Some(Members([&members.0[..], &[new]].concat()));
         }
-        // If two members are on one server, one of them is gone. As a voter, it would count as an
-        // additional failure.
+        // If two members are on one server, the one that has been silent for longer is gone. Remove
+        // it, because as a voter it would count as an additional failure.
         let silence = |it: &Member| self.progress(it.id, now).silence.unwrap_or(Duration::MAX);
         let is_replaced = |member: &&Member| {
             let mut others = members.0.iter().filter(|it| it.peer == member.peer);
@@ -198,8 +202,8 @@ impl Group {
             .any(|it| !it.is_voter && wanted.contains(&it.peer) && has_caught_up(it));
         for (place, member) in members.0.iter().enumerate() {
             let is_wanted = wanted.contains(&member.peer);
-            // The previous member on its server is removed first, unless the group needs all of its
-            // voters.
+            // A learner is promoted only after the previous voter on its server is removed, unless
+            // the group needs all of its voters.
             let has_predecessor = members.voters().any(|it| it.peer == member.peer)
                 && members.voters().count() > voters_needed(wanted.len());
             if is_wanted
@@ -222,7 +226,7 @@ impl Group {
         None
     }
 
-    /// The voter that could take over leadership soonest, among those on servers that `suits`
+    /// The voter that could take over leadership soonest, among those on servers that `is_eligible`
     /// accepts.
     pub fn successor(
         &self,

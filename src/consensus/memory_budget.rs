@@ -1,8 +1,8 @@
 //! The memory budget for all groups of a server, which is a part of `memory_limit`. *Hot path.*
 //!
 //! Each member reports its usage to the [`Budget`] in steps of a few kilobytes. Bytes that are
-//! waiting to be written to stream files also count. As the budget fills up, members react in this
-//! order:
+//! waiting to be written to stream files also count. An entry is *stored* once the stream's files
+//! contain it. As the budget fills up, members react in this order:
 //!
 //! | usage | reaction |
 //! |---|---|
@@ -54,7 +54,8 @@ enum MemoryUse {
     /// A leader's entries, and entries that a follower has written but does not know to be
     /// committed.
     Shared,
-    /// A follower's entries and snapshot slices that are waiting for its own disk.
+    /// A follower's entries and snapshot slices (batches of a snapshot's data) that are waiting for
+    /// its own disk.
     Unstored,
     /// Stored entries that are retained for other members.
     Kept,
@@ -96,8 +97,8 @@ const QUIET_BYTES: u64 = 32 << 10;
 const CROWDED_FLUSH_BYTES: u64 = 16 << 10;
 /// The limit of a member without a budget.
 const OWN_LIMIT: u64 = 128 << 20;
-/// Limits on retained stored entries, beyond which they are of no use: for a lagging member, and
-/// for the next leader.
+/// Limits on the stored entries that are retained: for a lagging member, and (`SPARE_BYTES_MAX`) in
+/// case this member becomes the leader. More would be of no use.
 const LACKED_BYTES_MAX: u64 = 256 << 20;
 const SPARE_BYTES_MAX: u64 = 1 << 20;
 /// A member whose store has less free space counts as full. This is roughly the size of a frame.
@@ -193,7 +194,7 @@ impl BudgetShare {
         }
     }
 
-    /// Returns unused steps to the budget.
+    /// Lowers the reported usage to the actual usage, rounded up to `REPORT_STEP_BYTES`.
     fn settle(&mut self) {
         for place in 0..self.held.len() {
             self.tell(place, self.held[place].next_multiple_of(STEP));
@@ -260,13 +261,14 @@ impl BudgetShare {
         }
     }
 
-    /// Whether a follower may apply more entries while `waiting` bytes are pending for its files.
+    /// Whether a follower may apply more entries while `pending_bytes` are pending for its files.
     pub(super) fn may_apply(&self, waiting: u64) -> bool {
         waiting < CROWDED_FLUSH_BYTES || waiting <= self.limit() / 8 && !self.is_used_up()
     }
 
-    /// Whether a leader may read another slice for a snapshot that already holds `held` bytes.
+    /// Whether a leader may read another slice for a snapshot that already holds `held_bytes`.
     pub(super) fn may_send_snapshot(&self, held: u64) -> bool {
+        // A snapshot's first slice gets a larger share of the budget.
         let part = if held == 0 { 4 } else { 8 };
         self.of_all(MemoryUse::Snapshots) <= self.limit() / part
     }
@@ -346,13 +348,13 @@ impl Group {
         self.share.room < ROOM_MIN
     }
 
-    /// Whether the stream should flush its files now, given `waiting` pending bytes.
+    /// Whether the stream should flush its files now, given `pending_bytes`.
     pub fn wants_flush(&self, waiting: u64) -> bool {
         let share = &self.share;
         let limit = self.share.limit();
         let entries =
             share.held[MemoryUse::Shared as usize] + share.held[MemoryUse::Unstored as usize];
-        // A quiescent member does not check again when the budget fills up.
+        // A quiescent member does not check again when the budget fills up, so it flushes earlier.
         let crowded = limit / if self.is_quiescent() { 8 } else { 2 };
         let mark = match share.needed() {
             needed if needed > limit => 1,
@@ -400,8 +402,8 @@ impl Group {
         let unstored = share.held[MemoryUse::Unstored as usize] + bytes;
         let has_memory = || {
             if share.has_fault {
-                // This member's bytes may stay for a long time, and must leave memory for other
-                // streams.
+                // The member cannot store its entries, so they may stay in memory for a long time.
+                // Leave memory for other streams.
                 share.of_all(MemoryUse::Unstored) <= share.limit() / 8
             } else {
                 self.raft_log.is_none() || !(share.is_used_up() || share.must_store_first())

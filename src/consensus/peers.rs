@@ -1,4 +1,5 @@
-//! One server's view of the servers in its cluster. *Read-only:* each change creates a new value.
+//! One server's view of the servers in its cluster. The view is immutable: each change creates a
+//! new value.
 
 use super::PeerLiveness;
 use serde::{Deserialize, Serialize};
@@ -36,7 +37,7 @@ pub struct Presence {
     /// The server's cluster within a super-cluster. Empty if unknown.
     pub cluster_name: String,
     pub tags: Vec<String>,
-    /// Changes on every restart.
+    /// The boot id, which changes on every restart.
     pub boot: u64,
     /// Whether it and this server can reach each other in both directions.
     pub is_up: bool,
@@ -53,8 +54,8 @@ pub struct Presence {
     pub signs: PeerLiveness,
 }
 
-/// Lower bound for `Peers::patience`. A follower must be able to miss a few heartbeats, however
-/// short the peer timeout is.
+/// Lower bound for `Peers::stall_timeout`. A follower must be able to miss a few heartbeats,
+/// however short the peer timeout is.
 const PATIENCE_MIN: Duration = Duration::from_millis(1500);
 
 impl Peer {
@@ -105,7 +106,7 @@ impl Peers {
         server.is_some_and(|server| server.signs.is_slow(now))
     }
 
-    /// Whether another server is up, not leaving, and not [halted](PeerLiveness::is_halted).
+    /// Whether another server is up, not leaving, and not [stalled](PeerLiveness::is_stalled).
     pub fn is_working(&self, peer: Peer, now: Now) -> bool {
         let server = self.servers.get(&peer);
         server.is_some_and(|it| it.is_up && !it.is_leaving && !it.signs.is_halted(now))
@@ -133,6 +134,7 @@ impl Peers {
     pub fn cluster_of(&self, peers: &[Peer]) -> &str {
         let servers = peers.iter().filter_map(|peer| self.servers.get(peer));
         let known = servers.filter(|server| !server.cluster_name.is_empty());
+        // `false` sorts first, so a server that is up wins.
         let best = known.min_by_key(|server| !server.is_up);
         best.map_or(&self.cluster_name, |server| &server.cluster_name)
     }
@@ -154,7 +156,7 @@ impl Peers {
 }
 
 impl Presence {
-    /// Compares case-insensitively.
+    /// Whether the server has this tag, ignoring case.
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))
     }

@@ -17,10 +17,10 @@ pub(super) struct PendingWrites {
     reported: u64,
 }
 
-/// One `Ready` of raft-rs.
+/// One `Ready` of raft-rs, which waits for its write. `number` is the number of the `Ready`.
 pub(super) struct PendingWrite {
     pub(super) number: u64,
-    /// The Raft log update that this waits for. `None` if it needs no write of its own.
+    /// The number of the Raft log update that this waits for. `None` if there is none.
     pub(super) position: Option<u64>,
     /// The index and term of the last entry at that time.
     pub(super) last: (u64, u64),
@@ -40,7 +40,7 @@ pub(super) struct WrittenEntries {
 impl PendingWrites {
     #[inline]
     pub(super) fn push(&mut self, mut write: PendingWrite) {
-        // An update without its own write waits only for earlier writes.
+        // A `Ready` without its own write waits only for earlier writes.
         write.position = write.position.or_else(|| self.queue.back()?.position);
         if write.has_snapshot {
             self.snapshot = Some(write.number);

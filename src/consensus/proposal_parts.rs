@@ -1,8 +1,8 @@
 //! A proposal that is split across several entries. *Hot path.*
 //!
-//! A leader splits at change boundaries where possible, so that parts can be read in place. The
-//! reader only has to join parts for a change that is larger than a part, or for a leader of an
-//! earlier version.
+//! A proposal is a list of changes to a stream. A leader splits it between two changes where
+//! possible, so that parts can be read in place. The reader only has to join parts for a change
+//! that is larger than a part, or if the leader runs an earlier version.
 
 use super::entry_cache::{LAST_PART, PART};
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 //! not be in its stream's files yet. *Hot path.*
 //!
 //! A [`RaftLog`] holds no entry data. It tracks what has not been submitted to the WAL, and at the
-//! end of a turn builds one update from the member's entry cache.
+//! end of each turn of the shard's event loop builds one update from the member's entry cache.
 //!
 //! ```text
 //! head: cluster, group, the members and the digest at the base
@@ -25,7 +25,8 @@ use trunkline_wal::{self as wal, Change, MemberEvent, Receipt, State, Update};
 pub struct RaftLog {
     /// The stream's number.
     stream: u64,
-    /// The shard whose WAL received the last update, and the WAL in which the log is durable.
+    /// The shard whose WAL received the last update, and the receipt that identifies the WAL in
+    /// which the log is durable.
     shard: Option<ShardId>,
     receipt: Option<Receipt>,
     /// The number of updates submitted, and how many of them are durable.
@@ -39,8 +40,8 @@ pub struct RaftLog {
     head: Bytes,
     /// The current base has not been submitted to the WAL.
     has_new_base: bool,
-    /// The index of the last erasure that the base has passed, and whether it still has to be
-    /// submitted to the WAL.
+    /// The index of the last erasure (a secure deletion of a message) at or before the base, and
+    /// whether that erasure still has to be submitted to the WAL.
     erased_at: u64,
     has_new_erasure: bool,
     has_fault: bool,
@@ -199,8 +200,8 @@ impl RaftLog {
         self.unwritten = Unwritten::Everything;
     }
 
-    /// Marks the vote and the entries after `index` for writing. `is_early` requests a notification
-    /// when they reach the kernel.
+    /// Marks the vote and the entries after `index` for writing. `notify_written` requests a
+    /// notification when they reach the kernel.
     pub(super) fn append(&mut self, index: u64, is_early: bool) {
         self.unwritten = match self.unwritten {
             Unwritten::Nothing => Unwritten::After { index, is_early },
@@ -312,7 +313,7 @@ impl RaftLog {
         (self.unwritten == Unwritten::End).then(|| self.number(Change::End { earlier }))
     }
 
-    /// Passes the pending updates for the WAL of `shard` to `give`.
+    /// Passes the pending updates for the WAL of `shard` to `submit`.
     #[inline]
     pub(super) fn take_updates(
         &mut self,
@@ -420,7 +421,7 @@ impl RaftLog {
     }
 }
 
-/// The returned entries share their data with the entry cache.
+/// The entries after `index`, in the WAL's form. They share their data with the entry cache.
 fn entries_after(cache: &EntryCache, index: u64) -> Vec<wal::Entry> {
     let shared = |entry: &Entry| wal::Entry {
         term: entry.term,

@@ -1,8 +1,8 @@
 //! One member of a Raft group. *Hot path.*
 //!
-//! The inputs are frames and proposals. [`Group::advance`] then schedules the required writes, and
-//! puts outgoing frames in [`Group::outbox`]. The owner reads committed entries with
-//! [`Group::next_after`].
+//! The inputs are frames (messages from other members) and proposals. [`Group::advance`] then
+//! schedules the required writes, and puts outgoing frames in [`Group::outbox`]. The owner reads
+//! committed entries with [`Group::next_after`].
 //!
 //! Invariant: a vote or an acknowledgement of an entry is sent only once the Raft log is durable up
 //! to that point. Only a leader sends entries while it is still writing them.
@@ -290,13 +290,14 @@ impl Group {
         self.node.store().reach(applied)
     }
 
-    /// The index of the first hole after `index`, which must not be before the cached entries.
+    /// The index of the first hole (an entry lost to corruption) after `index`, which must not be
+    /// before the cached entries.
     pub fn hole_after(&self, index: u64) -> Option<u64> {
         self.node.store().hole_after(index)
     }
 
-    /// Whether this member has forked, so that its log may be the only one with certain
-    /// acknowledged changes.
+    /// Whether this member has forked (has committed entries that its leader lacks), so that its
+    /// log may be the only one with certain acknowledged changes.
     pub fn has_forked(&self) -> bool {
         self.integrity.has_forked()
     }
@@ -355,6 +356,8 @@ impl Group {
         for mut message in messages {
             self.add_digest(&mut message);
             self.add_suspicion(&mut message);
+            // In an append, the otherwise unused `reject` flag requests write reports (see
+            // `written_index`).
             message.reject |= message.msg_type == MessageType::MsgAppend && self.wants_written();
             let to = message.to;
             if self.is_quiescent() && message.msg_type == MessageType::MsgHeartbeat {
@@ -430,6 +433,8 @@ impl Group {
             }
             MessageType::MsgAppendResponse => {
                 let matched = raft.prs().get(message.from).map_or(0, |own| own.matched);
+                // Drop a response that refers to entries beyond the log, or that rejects entries
+                // already matched.
                 let is_late = message.reject && message.reject_hint < matched;
                 message.term != raft.term
                     || message.index.max(message.reject_hint) <= last && !is_late
@@ -462,6 +467,7 @@ impl Group {
         let from = message.from;
         let is_pre_vote = message.msg_type == MessageType::MsgRequestPreVote;
         if message.msg_type == MessageType::MsgAppend && is_current {
+            // In an append, `reject` means that the leader requests write reports.
             self.set_reports_requested(message.term, message.reject);
         } else if message.msg_type == MessageType::MsgHeartbeat && !message.context.is_empty() {
             // This heartbeat confirms a read, and its response is queued behind the pending
@@ -545,7 +551,7 @@ impl Group {
     }
 
     /// Informs raft-rs that the log has installed a snapshot from the leader of `term`, covering
-    /// all entries up to `at`.
+    /// all entries up to `last_entry`, which is an `(index, term)` pair.
     pub fn restore(
         &mut self,
         (leader, term): (u64, u64),
@@ -610,8 +616,8 @@ impl Group {
         if let Some(hard) = ready.hs() {
             cache.hard = hard.clone();
         }
-        // After a crash, a member only knows the voters, including itself, from the persisted
-        // commit index.
+        // Sync when a membership change is committed. After a crash, a member derives the voters,
+        // including itself, from the persisted commit index.
         let has_members = ready
             .committed_entries()
             .iter()
@@ -657,8 +663,8 @@ impl Group {
         }
     }
 
-    /// Passes the pending updates for the WAL of `shard` to `give`. Call this once at the end of a
-    /// turn, and pass the WAL's events to [`RaftLog::hear`].
+    /// Passes the pending updates for the WAL of `shard` to `submit`. Call this once at the end of
+    /// each turn of the shard's event loop, and pass the WAL's events to [`RaftLog::handle_event`].
     #[inline]
     pub fn take_updates(&mut self, shard: ShardId, give: impl FnMut(Update)) {
         if let Some(log) = &mut self.raft_log {
@@ -672,8 +678,8 @@ impl Group {
     }
 
     /// Releases entries that are no longer needed. The stream's files contain the entries up to
-    /// `stored`, and the last erasure among them is in entry `erased_at`. `is_lacked` means that a
-    /// live member still needs some of them.
+    /// `stored`, and the last erasure (secure deletion of a message) among them is in entry
+    /// `erased_at`. `has_lagging_member` means that a live member still needs some of them.
     pub fn release(&mut self, stored: u64, erased_at: u64, is_lacked: bool) {
         let applied = self.node.raft.raft_log.applied;
         let is_quiescent = self.is_quiescent();
@@ -683,7 +689,8 @@ impl Group {
             log.release(self.identity, cache, done, erased_at);
         }
         let mut spare = self.share.awaited_after.map_or(done, |it| it.min(done));
-        // A follower may have acknowledged only some parts of a proposal.
+        // A follower may have acknowledged only some parts of a proposal, so keep the whole
+        // proposal.
         while spare < done
             && cache
                 .get(spare)

@@ -2,11 +2,11 @@
 //! consistent reads.
 //!
 //! A member queries its leader in numbered *rounds*. The leader responds with its commit index,
-//! once it knows that a majority was still in its term after the round started. A request proves
-//! this for its sender. So if the sender and the leader form a majority, as in a group of three,
-//! the response is immediate and a round takes one round trip. All other requests, including the
-//! leader's own, wait for a [read](Group::read). One read serves all requests that arrived before
-//! it.
+//! once it knows that a majority was still in its term after the round started. A request shows
+//! that its own sender was in that term. So if the sender and the leader form a majority, as in a
+//! group of three, the response is immediate and a round takes one round trip. All other requests,
+//! including the leader's own, wait for a [read](Group::start_read). A read is a heartbeat exchange
+//! in which a majority confirms the leader. One read serves all requests that arrived before it.
 //!
 //! Invariant: a round's index covers every entry that was committed before the round started. This
 //! does not depend on clocks. If entries are acknowledged before they are committed, the leader
@@ -205,7 +205,8 @@ impl Group {
     pub(super) fn handle_read_response(&mut self, from: u64, answer: ReadIndex, term: u64) {
         let raft = &mut self.node.raft;
         if raft.leader_id == from && raft.term == term {
-            // A busy leader would only send the commit index with its next entry.
+            // Adopt the index as the commit index, because a busy leader would only send that with
+            // its next entry.
             raft.raft_log.maybe_commit(answer.index, term);
         }
         self.note_answer(answer);
@@ -221,6 +222,7 @@ impl Group {
 
     fn rounds(&mut self) -> &mut Rounds {
         self.rounds.get_or_insert_with(|| {
+            // Clear the top bits, so that the round number cannot overflow.
             let round = self.timers.random() >> 2;
             Box::new(Rounds {
                 begun: round,

@@ -1,4 +1,4 @@
-//! The rule for when the servers of a Raft group may replace it with a new group. Pure.
+//! The rule for when the servers of a Raft group may replace it with a new group. Performs no I/O.
 //!
 //! A group that has lost its majority cannot decide anything, so its servers vote outside Raft. A
 //! server votes with a durable *promise* to take no further part in the old group, and to support
@@ -10,7 +10,7 @@ use super::{Peer, majority};
 /// Whether enough of `servers` have promised.
 ///
 /// `servers` must be a single list that includes every server that may still vote in the old group.
-/// That group has at least `fewest_voters` voters, however its membership has changed.
+/// That group has at least `min_voters` voters, however its membership has changed.
 pub fn is_vote_won(
     servers: &[Peer],
     fewest_voters: usize,
@@ -18,6 +18,8 @@ pub fn is_vote_won(
 ) -> bool {
     let promised = servers.iter().filter(|it| has_promised(**it)).count();
     let others = servers.len() - promised;
+    // A majority rules out a second successor, and the rest must be too few to keep the old group
+    // going.
     promised >= majority(servers.len()) && others < majority(fewest_voters)
 }
 

@@ -9,7 +9,7 @@ use trunkline_base::clock::Now;
 
 impl Group {
     /// Whether this member is leader, and its entries have made progress towards a majority after
-    /// `since`.
+    /// `since`. Returns `false` if a majority already has all entries.
     pub fn has_moved_since(&self, since: Now, known_peers: &Peers, now: Now) -> bool {
         let has_all = |voter: &Member| {
             voter.peer == known_peers.me || self.progress(voter.id, now).matched >= self.last().0

@@ -23,7 +23,7 @@
 //! voter's suspicion.
 //!
 //! Invariant: if acknowledged entries may be lost, the first entry of the term records that. Any
-//! log with an entry of that term also has the first one, so the record outlives this leader.
+//! log with an entry of that term also has that first entry, so the record outlives this leader.
 
 use super::entry_cache::LAST_PART;
 use super::{Group, Member, Members, Peer, Peers, Witnesses, majority};
@@ -67,7 +67,8 @@ pub(super) struct Recovery {
     whole_at: u64,
 }
 
-/// Release 0.5 knows only the value 1, and counts a vote with any other value as a full vote.
+/// Encodes a suspicion for `reject_hint`. Release 0.5 knows only the value 1, and counts a vote
+/// with any other value as a full vote.
 fn hint_of(suspicion: Suspicion) -> u64 {
     match suspicion {
         Suspicion::None => 0,
@@ -116,7 +117,7 @@ impl Ballot {
             .filter(move |it| !has_voted(it.id) && !self.is_without_log(*it))
     }
 
-    /// The suspicions of all members that voted for the candidate, and the candidate's `own`.
+    /// The suspicions of all members that voted for the candidate, and the candidate's own.
     fn suspicions(&self, own: Suspicion) -> impl Iterator<Item = Suspicion> {
         self.votes.iter().map(suspicion_of).chain([own])
     }
@@ -167,6 +168,7 @@ impl Group {
     #[inline]
     pub(super) fn add_suspicion(&self, message: &mut Message) {
         match message.msg_type {
+            // 1 signals that this candidate knows the rules for suspects.
             MsgRequestPreVote | MsgRequestVote => message.reject_hint = 1,
             MsgRequestPreVoteResponse | MsgRequestVoteResponse => {
                 message.reject_hint = hint_of(self.suspicion());
@@ -175,7 +177,8 @@ impl Group {
         }
     }
 
-    /// A candidate of a release before 0.5 would count a suspect member's vote as a full vote.
+    /// Whether this member may respond to a vote request. A suspect member ignores candidates of
+    /// releases before 0.5, which would count its vote as a full vote.
     pub(super) fn may_vote_on(&self, request: &Message) -> bool {
         !self.is_suspect() || request.reject_hint == 1
     }
@@ -241,13 +244,15 @@ impl Group {
         }
     }
 
-    /// The absent voters, if their votes would have proved that this election loses nothing.
+    /// The *witnesses*: the absent voters, if their votes would have proved that this election
+    /// loses nothing.
     fn witnesses(&self) -> Option<Witnesses> {
         let absent = self
             .ballot
             .absent_voters(self.members(), self.identity().member);
         let members: Vec<u64> = absent.map(|it| it.id).collect();
-        // The stream would merge an earlier loss with this one in its list.
+        // With an earlier loss there are no witnesses, because the stream would merge both losses
+        // into one in its list.
         let cache = self.node.store();
         let has_earlier_loss = cache.after(cache.base.0).any(|it| is_loss_entry(&it.data));
         let would_prove = self.has_all_acknowledged(Suspicion::Torn, members.len());
@@ -260,7 +265,7 @@ impl Group {
     }
 
     /// Whether every majority contains a member that voted for this one with a suspicion of at most
-    /// `tolerated`. `further` additional voters are assumed to be such members.
+    /// `tolerated`. `assumed_voters` additional voters are assumed to be such members.
     fn has_all_acknowledged(&self, tolerated: Suspicion, further: usize) -> bool {
         let whole = further
             + self
@@ -276,6 +281,8 @@ impl Group {
         whole >= majority(voters) || are_settled && whole + majority(voters) > voters
     }
 
+    /// Whether every absent voter has been waited for long enough, so that no reachable log is
+    /// longer than this member's.
     fn has_longest_log(&self, now: Now) -> bool {
         let waited = self.ballot.since.map_or(Duration::ZERO, |it| now.since(it));
         let is_given_up = |id| {
@@ -290,8 +297,9 @@ impl Group {
             .all(|it| self.ballot.overdue.contains(&it.peer) || is_given_up(it.id))
     }
 
-    /// Whether a leader has continued after a loss from a shorter log than this member's. Raft
-    /// would overwrite the remainder, which may be the only copy of acknowledged messages.
+    /// Whether this member's log is longer than the *survivor*: the log from which a leader
+    /// continued after a loss. Raft would overwrite the remainder, which may be the only copy of
+    /// acknowledged messages.
     pub(super) fn has_more_than_survivor(&self, message: &Message) -> bool {
         let (index, term) = self.last();
         if message.msg_type != MsgAppend || term >= message.term {

@@ -12,7 +12,8 @@
 //!        └──────────────── the leader's server is down ────────────────┘
 //! ```
 //!
-//! Invariant: no promise depends on a clock. Timers only decide when a member attempts something.
+//! Invariant: no safety guarantee depends on a clock. Timers only decide when a member attempts
+//! something.
 
 use super::{Group, Peer, Peers};
 use std::time::Duration;
@@ -35,6 +36,7 @@ pub(super) struct Timers {
 }
 
 pub(super) const TICK: Duration = Duration::from_millis(100);
+/// A leader may quiesce after this many ticks without activity.
 const QUIET_TICKS: u32 = 3;
 /// Delay between the campaigns of consecutive members.
 const STAGGER: Duration = Duration::from_millis(40);
@@ -233,16 +235,19 @@ impl Group {
         if at > now {
             return;
         }
-        // Keep a rejected leader from quiescing. Otherwise this member would not learn that the
+        // If this member has rejected the leader (see `forks`), cap the backoff, so that its
+        // attempts keep that leader from quiescing. Otherwise this member would not learn that the
         // leader is making progress.
         let wait = attempt_wait(if self.integrity.rejects_leader_of(self.term()) {
             count.min(2)
         } else {
             count
         });
+        // Add up to 50% of random jitter.
         let wait = wait + wait / 200 * self.timers.rng.below(100);
         self.timers.attempt = Some((now.after(wait), count.saturating_add(1)));
-        // An unfit member lets the others try first, but it may be the only one that can win.
+        // An unfit member lets the others try first. It campaigns after three attempts, because it
+        // may be the only one that can win.
         let is_ready = self.has_written_all() && self.unwritten_since().is_none();
         if awaits_election {
             let waited = count.checked_sub(1).map_or(Duration::ZERO, attempt_wait);

@@ -2,8 +2,8 @@
 //!
 //! A group that continues without some voters reports a possible loss, and lists those voters as
 //! its [`Witnesses`]. Each witness sends a [`Testimony`] when it returns. If all of them had intact
-//! logs, and none had more entries than the survivor, the group would have continued without a loss
-//! had they been present.
+//! logs, and none had more entries than the *survivor* (the log from which the group continued),
+//! the group would have continued without a loss had they been present.
 
 use super::{Body, Group, RepairStep};
 use raft::eraftpb::{Message, MessageType};
@@ -15,7 +15,7 @@ use trunkline_wal::Suspicion;
 pub struct Witnesses {
     /// The term and index of the last entry of the log from which the group continued.
     pub survivor: (u64, u64),
-    /// The following term, or `u64::MAX` if a new group followed.
+    /// The term in which the group continued, or `u64::MAX` if a new group followed.
     pub term: u64,
     /// The ids of the members that have yet to testify.
     pub members: Vec<u64>,
@@ -42,7 +42,8 @@ impl Witnesses {
     /// Removes a witness from the list if it had no more entries than the survivor. Returns whether
     /// it was removed.
     pub fn accept(&mut self, testimony: &Testimony) -> bool {
-        // Before that term, the member may still have received more entries.
+        // A testimony from before the group continued is not final, because the member may have
+        // received more entries afterwards.
         let is_final = testimony.term >= self.term;
         let place = self.members.iter().position(|it| *it == testimony.member);
         let place = place.filter(|_| is_final && testimony.last <= self.survivor);

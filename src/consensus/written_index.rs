@@ -1,10 +1,10 @@
 //! The written index: the last entry that a majority has written, but not necessarily synced. *Hot
 //! path* of `durability: written`.
 //!
-//! Raft is unaware of this index, and still commits an entry when a majority has synced it. Only
-//! the responses of the leader's owner are released earlier. The leader requests write reports
-//! through the `reject` field of its appends, which raft-rs and releases before 0.5 ignore. A
-//! member that sends no report counts once it has synced.
+//! Raft is unaware of this index, and still commits an entry when a majority has synced it. The
+//! index only lets the leader's stream send its responses earlier. The leader requests write
+//! reports through the `reject` field of its appends, which raft-rs and releases before 0.5 ignore.
+//! A member that sends no report counts once it has synced.
 //!
 //! Invariant: every later leader has the entries up to the written index, unless `suspects` reports
 //! a loss.
@@ -27,8 +27,8 @@ pub(super) struct WrittenIndex {
 }
 
 /// In-flight limits for a member that reports early. Raft counts appends as in flight until they
-/// are synced, so such a member may have more of them, up to the size of a burst that its early log
-/// can hold.
+/// are synced, so such a member may have more of them, up to the size of a burst that it can hold
+/// written but unsynced.
 const EARLY_IN_FLIGHT_MAX: usize = 256;
 const EARLY_IN_FLIGHT_BYTES: usize = 16 << 20;
 
@@ -76,8 +76,8 @@ impl Group {
         }
     }
 
-    /// Speeds up the commit of this follower's entries, for which a get is waiting. A read index
-    /// request makes all members sync, and its response carries the commit index.
+    /// Speeds up the commit of this follower's entries, for which a direct get is waiting. A read
+    /// index request makes all members sync, and its response carries the commit index.
     pub fn hurry_commit(&mut self, now: Now) {
         if self.wants_written() && self.committed() < self.last().0 {
             self.request_read_index(now);
@@ -114,8 +114,9 @@ impl Group {
         }
     }
 
-    /// Raft sends one append per proposal, and the remaining entries when the member has synced. A
-    /// report must trigger the same, or the tail of a burst would wait for that fsync.
+    /// Sends a member its remaining entries. Raft sends one append per proposal, and the remaining
+    /// entries when the member has synced. A report must trigger the same, or the tail of a burst
+    /// would wait for that fsync.
     fn send_more(&mut self, id: u64) {
         let progress = self.node.raft.prs().get(id);
         if progress.is_some_and(|it| it.next_idx <= self.last().0) {
@@ -127,7 +128,8 @@ impl Group {
         self.node.raft.prs().get(id).map_or(0, |it| it.matched)
     }
 
-    /// Equals the commit index, unless this member is leader and has requested reports.
+    /// The written index. It equals the commit index, unless this member is leader and has
+    /// requested reports.
     #[inline]
     pub(super) fn written_index(&self) -> u64 {
         // During a change of voters, it is unclear which majority counts.

@@ -1,5 +1,5 @@
-//! One end of a replica link: a connection that carries the frames of many groups between a local
-//! shard and a shard of another server. *Hot path.*
+//! One end of a replica link: a connection that carries the frames (Raft messages) of many groups
+//! between a local shard and a shard of another server. *Hot path.*
 //!
 //! | file | what it does |
 //! |---|---|
@@ -48,7 +48,7 @@ pub trait Sink {
 #[allow(clippy::large_enum_variant, reason = "nearly all are frames")]
 pub enum Arrival {
     Frame(Address, Frame),
-    /// The peer hosts this stream on the given shard.
+    /// A stream's number, and the shard on which the peer runs that stream.
     Moved(u64, u8),
 }
 
@@ -77,8 +77,8 @@ pub struct Tap(Reader);
 
 /// Frames that may exceed this size are sent in parts of this size.
 const PART_BYTES: usize = 16 << 10;
-/// Number of unacknowledged bytes that triggers an acknowledgement. Fewer bytes are only
-/// acknowledged along with an outgoing frame.
+/// Number of unacknowledged bytes that triggers an acknowledgement. From `PIGGYBACK_ACK_BYTES` on,
+/// an acknowledgement is also sent along with an outgoing frame.
 const ACK_BYTES: u64 = 16 << 10;
 const ACK_BESIDE_BYTES: u64 = 2 << 10;
 /// A lower acknowledgement threshold for bytes that arrive slowly. Without it, the sender would
@@ -144,8 +144,8 @@ impl Channel {
                 (!is_next || !self.pacing.has_room(now)).then_some(&mut self.entries)
             }
             Body::Raft(it) if it.msg_type != MessageType::MsgAppend => None,
-            // An append that arrived after the final heartbeat would keep the follower awake
-            // forever.
+            // An empty append or a quiesce frame must not overtake the stream's queued appends. An
+            // append that arrived after the quiesce frame would keep the follower awake forever.
             Body::Raft(_) | Body::Quiesce(_) => Some(&mut self.entries).filter(|it| it.has(to)),
             Body::Join { .. } | Body::Invite | Body::Snapshot(..) | Body::Repair(..) => None,
             Body::ReadQuestion { .. } | Body::ReadAnswer { .. } | Body::Written { .. } => None,
@@ -170,7 +170,7 @@ impl Channel {
         }
     }
 
-    /// Sends a probe, which the peer echoes.
+    /// Sends an untimed probe, which the peer echoes.
     pub fn ping(&mut self, sink: &mut impl Sink) {
         if sink.pending() < PENDING_BYTES_MAX {
             self.writer(sink).probe(false);
@@ -196,10 +196,12 @@ impl Channel {
                 None => return Ok(None),
                 Some(Record::Arrival(arrival)) => return Ok(Some(arrival)),
                 Some(Record::Ack(total)) => self.pacing.note_ack(total, now)?,
+                // The peer keeps probing without reading the echoes.
                 Some(Record::Probe(_)) if sink.pending() >= 2 * PENDING_BYTES_MAX => {
                     return Err(Malformed);
                 }
                 Some(Record::Probe(is_timed)) => self.writer(sink).echo(is_timed),
+                // Only the echo of a timed probe measures the round trip.
                 Some(Record::Echo(true)) => self.pacing.note_echo(now),
                 Some(Record::Echo(false)) => {}
             }

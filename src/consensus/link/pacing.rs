@@ -1,8 +1,9 @@
-//! Limits the bytes that a replica link has in flight. *Hot path.*
+//! Limits the bytes that a replica link (a connection between shards of two servers) has in flight.
+//! *Hot path.*
 //!
 //! The limit is the amount that the link recently delivered in one *period*: 1.5 round trips plus
-//! [`DELAY`]. A link with spare bandwidth therefore raises its limit in every period, while on a
-//! saturated link the bytes ahead of a vote add little more than that delay.
+//! [`TARGET_DELAY`]. A link with spare bandwidth therefore raises its limit in every period, while
+//! on a saturated link, the bytes in flight delay a vote by little more than [`TARGET_DELAY`].
 //!
 //! The round-trip time is measured only while frames are queued, and only after the bytes in flight
 //! have drained. Otherwise the link would mistake its own backlog for latency.
@@ -96,6 +97,7 @@ impl Pacing {
         }
         let elapsed = elapsed.as_nanos();
         let period = period.as_nanos();
+        // Scale the acknowledged bytes to exactly one period, because more time may have passed.
         let carried = u64::try_from(u128::from(self.carried) * period / elapsed);
         // A limit that was not reached says little about the link, so it decays more slowly.
         let part = if self.was_reached { 2 } else { 8 };
@@ -113,7 +115,7 @@ impl Pacing {
             Probe::Draining(end) => end,
             Probe::DueAt(_) | Probe::SentAt(_) => return false,
         };
-        // The peer does not acknowledge the last few bytes.
+        // The peer may leave up to `ACK_BYTES` unacknowledged, so that much counts as drained.
         let is_drained = end < self.acked + ACK_BYTES;
         self.probe = if is_drained {
             Probe::SentAt(now)

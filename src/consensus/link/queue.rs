@@ -1,11 +1,12 @@
-//! The send queue of a replica link. *Hot path under load.*
+//! The send queue of a replica link, which carries Raft messages (frames) between shards of two
+//! servers. *Hot path under load.*
 //!
-//! Streams are served round-robin, one frame at a time. One large frame at a time is sent in parts,
-//! and between two parts an equal number of bytes may be sent as small frames. A stream with small
-//! messages therefore does not wait for the large messages of other streams, and the peer
-//! reassembles only one frame per queue.
+//! Streams are served round-robin, one frame at a time. A large frame is sent in parts, and only
+//! one large frame is in progress at a time. After each part, small frames of the same total size
+//! may be sent. A stream with small messages therefore does not wait for the large messages of
+//! other streams, and the peer reassembles only one frame per queue.
 //!
-//! Invariant: every stream in `lines` is in exactly one of `small`, `large` and `cut`.
+//! Invariant: every stream in `per_stream` is in exactly one of `small`, `large` and `partial`.
 
 use super::records::Writer;
 use super::{Address, PART_BYTES, Sink};
@@ -63,7 +64,7 @@ impl Queue {
         self.bytes + self.cut.as_ref().map_or(0, |cut| cut.left)
     }
 
-    /// Returns `false` if the queue is full.
+    /// Queues a frame, replacing those that it supersedes. Returns `false` if the queue is full.
     pub(super) fn push(&mut self, to: Address, frame: Frame) -> bool {
         if self.bytes + weight(&frame) > self.bytes_max {
             return false;

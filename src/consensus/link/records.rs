@@ -1,4 +1,5 @@
-//! The wire format of a replica link. *Hot path.*
+//! The wire format of a replica link, which carries Raft messages (frames) between shards of two
+//! servers. *Hot path.*
 //!
 //! A record consists of its kind (1 byte), the length of its body (3 bytes), and the body. Integers
 //! are little-endian. Records of unknown kinds are skipped.
@@ -25,7 +26,7 @@ const ACK: u8 = 2;
 const PROBE: u8 = 3;
 const ECHO: u8 = 4;
 const MOVED: u8 = 5;
-/// `BEGIN` and `PART` each occupy two kinds, one per queue.
+/// `BEGIN` and `PART` each occupy two kinds, one for each of the sender's two queues.
 const BEGIN: u8 = 6;
 const PART: u8 = 8;
 
@@ -37,6 +38,7 @@ const BODY_BYTES_MAX: usize = 4 * PART_BYTES;
 pub(super) enum Record {
     Arrival(Arrival),
     Ack(u64),
+    /// The flag of this and of `Echo` says whether the round trip is timed.
     Probe(bool),
     Echo(bool),
 }
@@ -75,7 +77,8 @@ impl<'a, S: Sink> Writer<'a, S> {
     pub(super) fn frame(&mut self, to: Address, frame: &Frame) {
         self.record(FRAME, |out| {
             put(out, [to.cluster, to.stream]);
-            // The peer skips a record that contains no frame.
+            // A local raft-rs message encodes to nothing. The peer skips a record that contains no
+            // frame.
             let _ = frame.write_around(out, |out, payload| out.extend_from_slice(payload));
         });
     }
@@ -163,6 +166,7 @@ impl Reader {
             if self.left == 0 {
                 self.head_len = 0;
             }
+            // The lowest bit of the kind selects the queue.
             let record = if kind & !1 == PART {
                 self.large[usize::from(kind & 1)].add(some)?
             } else if self.left == 0 && self.body.is_empty() {

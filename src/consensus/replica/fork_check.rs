@@ -1,4 +1,5 @@
-//! Checks a member's log for a fork, before and after a snapshot. *Control path.*
+//! Checks a member's log for a fork (a history that differs from the leader's), before and after a
+//! snapshot. *Control path.*
 //!
 //! A snapshot transfers only what the member lacks, so it would leave a fork's messages in place.
 //! The leader no longer has the entries to compare, so the logs are compared instead:
@@ -26,12 +27,14 @@ pub(super) struct Check {
     /// what a member must have and cannot have.
     is_complete: bool,
     next: Sequence,
+    /// The minimum number of messages that the member must have. `next` is the leader's next
+    /// sequence.
     messages_min: u64,
 }
 
 impl Check {
     /// Builds the check for a member whose next sequence is `next` and that has the entries up to
-    /// `applied`. Returns `None` while an index is being loaded.
+    /// `applied`. Returns `None` while a segment's index is being loaded.
     pub(super) fn before_snapshot(
         log: &Log,
         group: &Group,
@@ -89,8 +92,8 @@ impl Check {
         })
     }
 
-    /// Whether the member's history differs from the leader's. Returns `None` while an index is
-    /// being loaded.
+    /// Whether the member's history differs from the leader's. Returns `None` while a segment's
+    /// index is being loaded.
     pub(super) fn shows_fork(&self, log: &Log, group: &Group) -> Option<bool> {
         let (sequence, time) = self.message;
         let applied = log.applied().index;
@@ -101,7 +104,8 @@ impl Check {
         let differs = has_it && log.time_of(sequence).is_some_and(|own| own != time);
         let has_more = applied > self.last.0 || log.next_sequence() > self.next;
         let has_less = sequence > 0 && !has_it || log.state().messages < self.messages_min;
-        // A member without entries has only what snapshots have delivered.
+        // A member without entries has only what snapshots have delivered, so it cannot be on a
+        // fork.
         let is_unequal = self.is_complete && applied > 0 && (has_more || has_less);
         Some(
             differs

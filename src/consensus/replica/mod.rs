@@ -1,8 +1,9 @@
 //! Replicates a log across servers, by connecting a [`Log`] to a [`Group`]. *Hot path.*
 //!
 //! - A follower applies entries once they are committed, and makes no decisions of its own.
-//! - A leader changes its log immediately. The changes are proposed as entries, and any output that
-//!   depends on them is held back until they are committed.
+//! - A leader changes its log immediately. The changes collect in the *open entry*, and are then
+//!   proposed as entries, and any output that depends on them is held back until they are
+//!   committed.
 //! - A member that is too far behind for entries gets a snapshot: `snapshot_sender`,
 //!   `snapshot_receiver`, `fork_check`.
 //! - A replica with corrupt messages fetches them from the other replicas: `repair`.
@@ -28,17 +29,17 @@ use trunkline_log::{Applied, Change, EntryParts, Forgotten, Log, Rest, Sequence}
 
 pub use repair::{Donors, Repair};
 
-/// The owner of a replicated log: a stream, or the catalog.
+/// The owner of a replicated log: a stream, or the catalog (the meta group's state).
 pub trait StateMachine {
     fn log(&mut self) -> &mut Log;
 
     /// Applies a committed change to the log ([`Log::apply`]) and to the owner's own state.
     fn apply(&mut self, change: &Change<'_>) -> Forgotten;
 
-    /// Appends changes to a snapshot, which carry the owner's state about messages that the log
-    /// does not contain. `from` is a cursor that starts at 0. The implementation advances it. `end`
-    /// is the first sequence after the snapshot, once that is chosen. Returns `true` if more data
-    /// is ready.
+    /// Adds the owner's own state to a snapshot: state about messages that is not part of the log.
+    /// It is appended to `out` as changes. `from` is a cursor that starts at 0. The implementation
+    /// advances it. `end` is the first sequence after the snapshot, once that is chosen. Returns
+    /// `true` if more data is ready.
     fn extend_snapshot(
         &self,
         _from: &mut Sequence,
@@ -66,9 +67,9 @@ pub struct Replica {
     rng: Rng,
 }
 
-/// Size at which the open entry is proposed, regardless of how many entries are in flight. An entry
-/// commits only as a whole, so on a slow link its responses wait for all of it. Most entries of
-/// this size still fit in one part.
+/// The open entry is proposed when it reaches this size, regardless of how many entries are in
+/// flight. An entry commits only as a whole, so on a slow link its responses wait for all of it.
+/// Most entries of this size still fit in one part.
 pub const ENTRY_BYTES: usize = EntryParts::PART_BYTES / 4 * 3;
 /// Maximum number of uncommitted entries in flight. Beyond it, new changes are batched into the
 /// open entry.
@@ -153,13 +154,15 @@ impl Replica {
         })
     }
 
-    /// Runs one slice of a follower's work.
+    /// Runs one slice (a bounded amount) of a follower's work.
     pub fn follow(&mut self, machine: &mut impl StateMachine, now: Now) -> Rest {
         let log = machine.log();
-        // No commit batch can start in the middle of an entry, so a started entry must be applied
-        // to its end.
+        // No commit batch (a write to the stream's files) can start in the middle of an entry, so a
+        // started entry must be applied to its end.
         let has_memory = self.applying.is_some() || self.group.share.may_apply(log.waiting_bytes());
         if log.fault().is_some() || !has_memory || log.awaits_messages() {
+            // `Reading` means that the work is blocked for now, here by the disk or by missing
+            // messages.
             return Rest::Reading;
         }
         match self.run_receiving(machine, now) {
@@ -343,7 +346,7 @@ impl Replica {
     }
 
     /// Returns the index after which entries are awaited by followers that are still making
-    /// progress. Only followers below `lacked` count.
+    /// progress. Only followers below `stored_index` count.
     fn await_followers(
         &mut self,
         lacked: Option<u64>,

@@ -18,7 +18,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{Change, Copied, Log, Position, Sequence};
 
-/// One replica's repair state, both as requester and as donor.
+/// One replica's repair state, both for its own requests and for those that it serves.
 #[derive(Debug, Default)]
 pub struct Repair {
     fetch: Option<Fetch>,
@@ -65,8 +65,8 @@ pub struct Donors<'a> {
 }
 
 const ASK_EVERY: Duration = Duration::from_millis(200);
-/// After this time, a replica that may be about to apply a message reports that it lacks the
-/// message.
+/// After this time, a request is marked as urgent. A replica that may be about to apply the message
+/// then stops waiting, and reports that it lacks the message.
 const URGENT_AFTER: Duration = Duration::from_secs(10);
 /// A repair that gets no response for this long is considered stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
@@ -197,7 +197,7 @@ impl Repair {
         log.set_repair_stalled(false);
     }
 
-    /// Responds to those pending requests that the log can answer now. `may_apply` means that the
+    /// Responds to those pending requests that the log can serve now. `may_apply` means that the
     /// replica has unapplied entries.
     pub fn answer(&mut self, log: &mut Log, group: &mut Group, may_apply: bool) {
         self.questions.retain_mut(|question| {
@@ -227,7 +227,8 @@ impl Repair {
         });
     }
 
-    /// Responds to all pending requests with `Lacks`. For a replica that cannot read its files.
+    /// Responds to all pending requests with `RepairStep::Unknown`. For a replica that cannot read
+    /// its files.
     pub fn refuse(&mut self, group: &mut Group) {
         for RepairRequest { from, sequence, .. } in self.questions.drain(..) {
             let lacks = RepairStep::Lacks { end: Sequence::MAX };
@@ -336,7 +337,7 @@ impl Fetch {
 }
 
 impl RepairRequest {
-    /// Returns `None` if the response is not known yet.
+    /// Builds the response to this request. Returns `None` if the response is not known yet.
     fn answer(&mut self, log: &mut Log, may_apply: bool) -> Option<RepairStep> {
         let sequence = self.sequence;
         let lacks = |end| Some(RepairStep::Lacks { end });
@@ -354,6 +355,7 @@ impl RepairRequest {
             return lacks(sequence + 1);
         }
         let mut change = Vec::new();
+        // The braces make a temporary copy, so that `sequence` is not advanced.
         match log.copy_messages(&mut { sequence }, sequence + 1, usize::MAX, &mut change) {
             Copied::Reading | Copied::More => None,
             Copied::Damaged => lacks(sequence + 1),

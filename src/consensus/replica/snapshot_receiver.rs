@@ -1,10 +1,12 @@
-//! The receiving side of a snapshot. See `snapshot_sender` for the protocol. *Control path.*
+//! The receiving side of a snapshot. The data arrives in *slices*, each of which is sent as one or
+//! more chunks. The *snapshot point* is the entry up to which the snapshot reaches. See
+//! `snapshot_sender` for the protocol. *Control path.*
 //!
 //! Invariants
 //! - Everything that a log contains beyond its entries comes from committed entries. A snapshot can
 //!   therefore be aborted at any step, and the next one resumes at the next sequence.
-//! - The states and the snapshot point are written in one commit batch. The group is informed of
-//!   the snapshot once that batch is durable.
+//! - The states and the snapshot point are written in one commit batch (an atomic write to the
+//!   stream's files). The group is informed of the snapshot once that batch is durable.
 
 use super::fork_check::Check;
 use super::snapshot_sender::{CHANGES, CHECK, END, ERASURES, SILENCE_MAX};
@@ -37,7 +39,7 @@ pub(super) struct SnapshotReceiver {
 const SLICE_BYTES_MAX: usize = 1 << 30;
 /// Maximum number of unapplied chunks. The leader sends no more until some are applied.
 const PIECES_UNTAKEN_MAX: u64 = 64;
-/// Maximum number of messages erased in one slice of work.
+/// Maximum number of messages erased in one call of `apply_erasures`.
 const ERASED_AT_ONCE: usize = 256;
 
 impl SnapshotReceiver {
@@ -121,6 +123,7 @@ impl Replica {
         machine: &mut impl StateMachine,
         now: Now,
     ) -> Option<Rest> {
+        // Any early return from here on aborts or ends the snapshot, by dropping the receiver.
         let mut own = self.receiver.take()?;
         let is_silent = own.slices.is_empty()
             && own.point.is_none()
@@ -214,7 +217,8 @@ fn apply_end(mut rest: &[u8], machine: &mut impl StateMachine) -> Option<((u64, 
         }
     }
     let before = machine.log().applied();
-    // After a crash, the log may be ahead of its Raft log.
+    // After a crash, the log may be ahead of its Raft log, and already past the snapshot point. It
+    // then keeps its own states.
     if before.index < index {
         let known = machine.log().states().keys();
         let gone: Vec<_> = known

@@ -1,4 +1,5 @@
-//! The leader's side of a snapshot. *Control path.*
+//! The leader's side of a snapshot, which it sends in *slices*. A *hole* is a range of removed
+//! messages. *Control path.*
 //!
 //! 1. The member reports its next sequence. The leader sends the first holes before that sequence,
 //!    which may free space that the member needs, and then the messages from that sequence on.
@@ -12,12 +13,12 @@
 //! The log's owner may have state that is not in the log. That state is sent too: most of it before
 //! the point is chosen, and the rest after the holes.
 //!
-//! The log keeps changing in the meantime, so a snapshot may lack messages that entries after the
-//! point remove.
+//! The log keeps changing in the meantime, so a snapshot may already lack messages that are only
+//! removed by entries after the point.
 //!
 //! ```text
 //! [Verifying] -> Offered -> [Check] -> FirstHoles -> Messages -> Holes
-//!             -> [Knowledge -> States] -> Finished
+//!             -> [OwnerState -> States] -> Finished
 //! ```
 //!
 //! Invariant: a slice is sent only once all earlier changes are committed. So a member never misses
@@ -35,11 +36,11 @@ use trunkline_log::{Copied, LOSS_STATE, Log, Position, Rest, Sequence};
 
 /// Slice kind (the first byte of a slice): a sequence of changes.
 pub(super) const CHANGES: u8 = 1;
-/// Slice kind: removals that the member applies as erasures.
+/// Slice kind: removals that the member applies as erasures (secure deletions).
 pub(super) const ERASURES: u8 = 2;
 /// Slice kind: the point's index, term, last erasure and membership, followed by changes.
 pub(super) const END: u8 = 3;
-/// Slice kind: a [`Check`].
+/// Slice kind: a `ForkCheck`.
 pub(super) const CHECK: u8 = 4;
 
 #[derive(Debug)]
@@ -193,7 +194,7 @@ impl SnapshotSender {
                     Phase::Check
                 }
             },
-            // An open change may be an erasure.
+            // Wait until the open changes are proposed, because one of them may be an erasure.
             Phase::FirstHoles if log.replication().is_some_and(|own| own.has_open_changes()) => {
                 rest = Rest::Reading;
                 Phase::FirstHoles
@@ -253,6 +254,7 @@ impl SnapshotSender {
                 phase
             }
         };
+        // A slice with only its kind byte is empty.
         if slice.len() > 1 {
             self.slices.push_back((log.end(), index, slice.into()));
         }
@@ -396,7 +398,8 @@ impl Replica {
         if !log.is_leading() {
             group.note_committed(log.applied().index);
         }
-        // A snapshot would make a missing message look removed.
+        // Send no snapshot while messages are missing from the log, because they would look
+        // removed.
         let is_whole =
             log.damage().is_none() || !log.awaits_messages() && log.unlisted_losses().is_empty();
         let base = group.cache().0;

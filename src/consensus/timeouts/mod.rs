@@ -2,9 +2,10 @@
 //!
 //! The failure detector decides whether a server is down. A member on a live server can still be
 //! unreachable, if its shard hangs or its frames are dropped. So silence also causes a timeout,
-//! after [`Peers::patience`]. It counts at the full rate only while that server's heartbeats arrive
-//! on time. While they are late, frames are delayed as well, and an election would not help. A
-//! leader is equally tolerant while the links to a majority are working through a backlog.
+//! after [`Peers::stall_timeout`]. Silence counts at the full rate only while that server's
+//! heartbeats arrive on time. While they are late, Raft frames are delayed as well, and an election
+//! would not help. A leader is equally tolerant while the links to a majority are working through a
+//! backlog.
 //!
 //! Invariant: silence is measured in ticks that actually ran, so a pause of this server adds none.
 
@@ -67,8 +68,9 @@ impl WaitTime {
 impl Group {
     /// Runs one tick of a follower. Returns whether it gives up on its leader.
     pub(super) fn tick_follower(&mut self, known_peers: &Peers, now: Now) -> bool {
-        // raft-rs resets this to 0 on every frame from the leader. While it is low, the member does
-        // not vote for anyone else.
+        // raft-rs resets `election_elapsed` to 0 on every frame from the leader, so 0 means that a
+        // frame has arrived since the last tick. Keeping the value low also stops the member from
+        // voting for anyone else.
         if std::mem::replace(&mut self.node.raft.election_elapsed, 1) == 0 {
             self.patience.waited = WaitTime::default();
         }
@@ -78,7 +80,8 @@ impl Group {
         let before = self.patience.waited.millis / ASK_EVERY_MILLIS;
         let is_late = known_peers.is_late(leader, now);
         self.patience.waited.add(TICK, is_late);
-        // The leader may be quiescent, while something has woken only this member.
+        // The leader may be quiescent (idle, and sending no heartbeats), while something has woken
+        // only this member. A join request makes the leader send a heartbeat.
         if self.patience.waited.millis / ASK_EVERY_MILLIS > before {
             self.send_join_request(leader);
         }
