@@ -31,6 +31,7 @@ pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Refusal> {
     let (sender, receiver) = channel(1);
     let context = Rc::clone(context);
     tokio::task::spawn_local(async move {
+        // Hold the slot, which counts toward `WATCHERS_MAX`, until this task ends.
         let _watcher = watcher;
         while let Ok(shards) = context.surveyor.counts().await {
             let context = context.current();
@@ -71,6 +72,7 @@ struct Event<'a> {
     mem: u64,
     connections: u64,
     connections_max: u32,
+    /// The total number of connections since the server started.
     connected: u64,
     subscriptions: u64,
     in_msgs: u64,
@@ -95,11 +97,13 @@ struct Shard {
     pinned: bool,
     /// Time for which the shard was runnable but had no core. `None` without `/proc`.
     waited_us: Option<u64>,
+    /// The number of event loop iterations.
     turns: u64,
     /// Histogram bucket counts, see [`trunkline_base::histogram::Histogram::steps`].
     turn_times: Vec<u64>,
     lane_times: Vec<u64>,
-    /// Number of parcels queued because their lane is full.
+    /// The number of parcels (message batches for other shards) that are waiting because their lane
+    /// (the queue to that shard) is full.
     waiting: usize,
 }
 

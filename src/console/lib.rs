@@ -71,7 +71,8 @@ pub fn routes() -> Vec<Route> {
     [PAGES, page::FILES].concat()
 }
 
-/// The routes of the console's own port. The first shadows the monitoring port's `/dashboard`.
+/// The routes of the console's own port. The first route overrides the `/dashboard` entry in
+/// `PAGES` with a page that logs in on this port.
 pub fn own_port_routes() -> Vec<Route> {
     let first: Route = ("/dashboard", |context, _| {
         done(Ok(page::with_login(context)))

@@ -41,7 +41,8 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
     let options = &context.server_state.options;
     let info = &context.server_state.info;
     let listener = options.websocket.as_ref().zip(info.websocket.as_ref());
-    // If the URL has no host, the page uses its own.
+    // Without an advertised address, the URL has only a port, and the page fills in the host that
+    // it was loaded from.
     let websocket = listener.map_or_else(String::new, |(listener, (_, port))| {
         let scheme = if listener.tls.is_some() { "wss" } else { "ws" };
         match &listener.advertise {
@@ -65,7 +66,7 @@ pub(super) fn with_login(context: &MonitorContext) -> Reply {
 fn filled(context: &MonitorContext, websocket: &str, home: &str, takes_guests: bool) -> Reply {
     let info = &context.server_state.info;
     let own_port = context.server_state.console_url.as_deref();
-    // Substitute the name last, because it may itself look like a placeholder.
+    // Substitute the server's name last, because it may itself look like a placeholder.
     let page = include_str!("web/page.html")
         .replace("{guests}", &takes_guests.to_string())
         .replace("{console}", &escaped(own_port.unwrap_or_default()))

@@ -1,8 +1,9 @@
 //! Explains which keys of a configuration the server's parser rejects or ignores, and why.
 //!
-//! The parser's own messages are Go's, which clients expect, and some of them do not name a key.
-//! This file has no list of keys or types. It feeds each part of the configuration to the parser in
-//! isolation, and probes which other values the parser accepts there.
+//! The parser's own errors imitate those of Go's JSON decoder, because clients expect them, but
+//! some do not name the offending key. This module needs no list of keys or types to do better. It
+//! feeds each part of the configuration to the parser in isolation, and probes which other values
+//! the parser accepts there.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -39,6 +40,7 @@ pub(super) fn read<T: ReadConfig + Serialize>(
             sentences.join(" ")
         }
     })?;
+    // The server ignores unknown keys. Parse again strictly, to warn about them.
     if unknown == UnknownFields::Ignore {
         find_rejected::<T>(&given, &[], UnknownFields::Refuse, &mut sentences);
     }
@@ -85,6 +87,7 @@ fn find_rejected<T: ReadConfig>(
 /// Describes the values that the parser accepts at `path`.
 fn expected_at<T: ReadConfig>(path: &[Step<'_>]) -> String {
     let refusal = |sample: Value| refusal::<T>(&sample, path, UnknownFields::Ignore);
+    // A duration is recognized by the Go type that the parser's error names.
     if refusal(json!(true)).is_some_and(|text| text.ends_with("time.Duration")) {
         return "a whole number of nanoseconds, such as 30000000000 for 30 s".to_owned();
     }
@@ -139,7 +142,8 @@ fn find_repeated(given: &Value, taken: &Value, path: &[Step<'_>], sentences: &mu
         let value = &taken[name];
         match keys[..] {
             [key] if !value.is_null() => find_repeated(&given[key], value, &path, sentences),
-            // Metadata keys are case-sensitive, so the parser keeps all their spellings.
+            // Report a duplicate only if the parser merged the spellings. It keeps both for
+            // metadata keys, which are case-sensitive.
             [one, other, ..] if taken.get(one).is_none() || taken.get(other).is_none() => {
                 let name = name_of(&path);
                 let value = value.to_string();

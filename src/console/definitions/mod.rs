@@ -13,7 +13,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `outcome` | the configuration that the server would store |
-//! | `mistakes` | the keys that the server's parser rejects or ignores |
+//! | `diagnostics` | the keys that the server's parser rejects or ignores |
 
 mod mistakes;
 mod outcome;
@@ -33,8 +33,9 @@ use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::{JSON, Refusal, Reply};
 
-/// The limits of one request, which `web/jetstream.js` observes. `BYTES_MAX` applies after
-/// decompression, and fits the largest metadata both before and after an update.
+/// The limits of one request. The client, `web/jetstream.js`, stays within them. `BYTES_MAX`
+/// applies after decompression. It has space for an update whose old and new configurations both
+/// have the largest allowed metadata.
 const QUESTIONS_MAX: usize = 200;
 const BYTES_MAX: usize = 512 * 1024;
 

@@ -46,7 +46,8 @@ impl Definition for StreamConfig {
         let Some(existing) = existing else {
             return streams::check_switches(None, &config).map(|()| config);
         };
-        // A mirror inherits `mirror_direct` from an origin in the same account.
+        // A mirror inherits `mirror_direct` from an origin in the same account. This endpoint
+        // cannot see the origin, so keep the existing value.
         if (config.mirror.as_ref()).is_some_and(|origin| origin.external.is_none()) {
             config.mirror_direct = existing.mirror_direct;
         }
@@ -86,8 +87,8 @@ impl Definition for ConsumerConfig {
         if self.max_batch == 0 {
             config.max_batch = existing.map_or(0, |it| it.max_batch);
         }
-        // The same import may update the stream first, so the stream's current limits must not
-        // cause a rejection.
+        // Validate without the stream's current consumer limits. The user may be importing several
+        // definitions, one of which changes those limits first.
         stream.consumer_limits = ConsumerLimits::default();
         consumers::check(&config, &around(&stream, &account))?;
         if let Some(existing) = existing {
@@ -126,8 +127,8 @@ fn user_metadata(metadata: &Metadata) -> Metadata {
     own
 }
 
-/// Turns a server warning into a sentence. The warning lacks a subject, and may end with a question
-/// mark.
+/// Turns a server warning into a sentence. The warning starts with a verb, and may end with a
+/// question mark.
 fn sentence(warning: &str) -> String {
     let end = if warning.ends_with('?') { "" } else { "." };
     format!("It {warning}{end}")

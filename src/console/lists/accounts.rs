@@ -1,5 +1,5 @@
-//! This server's part of the account list. Merging sums the numbers in a row, except for its
-//! `limits`.
+//! This server's rows (its *part*) of the cluster-wide account list. Merging sums the numbers in a
+//! row, except for its `limits`.
 
 use super::listing::{ListQuery, Part};
 use super::parts::matches_filter;
@@ -11,7 +11,8 @@ use trunkline_monitor::reply::Refusal;
 use trunkline_monitor::troubles::account_limits::{self, Limit};
 use trunkline_monitor::troubles::census::Census;
 
-/// Returns all rows, because their order is known only after the servers' numbers have been summed.
+/// Returns all matching rows, unsorted and with a sort value of 0, because their order is known
+/// only after the servers' numbers have been summed.
 pub(super) async fn part(
     context: &MonitorContext,
     census: &Census,

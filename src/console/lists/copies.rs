@@ -1,5 +1,5 @@
-//! The streams that mirror or source a given stream in the same account. The census identifies
-//! them, and the state of their links is fetched live.
+//! The streams that mirror or source a given stream in the same account. The cached JetStream
+//! snapshot identifies them, and the state of their links is fetched live.
 
 use super::listing::{ListQuery, Part, largest_first};
 use super::parts::severity_key;
@@ -9,8 +9,9 @@ use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Refusal;
 use trunkline_monitor::troubles::census::{Census, local_origins};
 
-/// Lists the mirrors and sourcing streams of `stream` in the account `acc`, those with alerts
-/// first. Each row's `origin` holds the state of its link to that stream.
+/// Returns this server's part of the cluster-wide list: the mirrors and sourcing streams of the
+/// stream that the query parameters `acc` and `stream` name, those with alerts first. Each row's
+/// `origin` holds the state of its link to that stream.
 pub(super) async fn part(
     context: &MonitorContext,
     census: &Census,

@@ -1,7 +1,9 @@
-//! This server's part of the failure list.
+//! This server's rows (its *part*) of the cluster-wide list of recent failures, such as rejected or
+//! lost work.
 //!
-//! `acc`, `stream`, `consumer` and `failure` filter rows by exact name. Failures that applications
-//! expect are listed only if `expected` is set or they are requested by name.
+//! The query parameters `acc`, `stream`, `consumer` and `failure` filter rows by exact name. Some
+//! failures are part of an application's normal operation. These are listed only if `expected` is
+//! set, or if `failure` names them.
 
 use super::listing::{ListQuery, Part, largest_first};
 use super::parts::matches_filter;

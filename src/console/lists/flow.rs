@@ -13,8 +13,9 @@ use trunkline_monitor::troubles::census::{Census, Consumer};
 const CONSUMERS_NAMED: usize = 6;
 const LETTER_SUBJECTS_NAMED: usize = 4;
 
-/// The row for `stream` in the account `acc`, if it is in this server's census. Consumers with
-/// alerts come first, then those with the largest backlog. `rest` sums up the others.
+/// Returns the row for the stream that the query parameters `acc` and `stream` name, if it is in
+/// this server's snapshot. Consumers with alerts come first, then those with the largest backlog.
+/// The row's `rest` field has the totals of the consumers that are not listed.
 pub(super) fn part(census: &Census, wanted: &ListQuery, query: &Query) -> Part {
     let names = (query.text("acc"), query.text("stream"));
     let streams = census.streams.iter();

@@ -1,7 +1,7 @@
 //! The list of history events, newest first. Each server has the events of the whole cluster.
 //!
-//! `acc`, `stream` and `consumer` select rows by their exact names. `major` selects the events for
-//! the overview, and `clients` adds who requested each change.
+//! The query parameters `acc`, `stream` and `consumer` select rows by their exact names. `major`
+//! selects the events for the overview, and `clients` adds who requested each change.
 
 use super::listing::{ListQuery, Part, largest_first};
 use super::parts::matches_filter;
@@ -27,7 +27,8 @@ pub(super) fn part(
             && (!only_major || is_major(event))
             && (!is_search || wanted.matches_search(&searched_text(event, with_clients)))
     });
-    // Events from one turn share a timestamp. Inverting their IDs sorts the newest first.
+    // Events from one iteration of a shard's event loop share a timestamp, so their IDs break the
+    // tie. The ID's bytes are inverted, so that the newest sorts first.
     let keyed: Vec<_> = events
         .map(|event| {
             (

@@ -1,4 +1,5 @@
-//! Parses the query of a list, and merges the servers' parts into one page. Pure.
+//! Parses the query of a cluster-wide list, and merges the servers' parts (each server's first
+//! rows) into one page. No I/O.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -117,7 +118,8 @@ pub(super) struct ListQuery {
     pub(super) is_reversed: bool,
     /// The search term, in lowercase.
     search: String,
-    /// The search term as typed, if it is a valid pattern, and whether it is a literal subject.
+    /// If the search term is a valid subject pattern: the term in its original case, and whether it
+    /// has no wildcards.
     subject: Option<(String, bool)>,
     offset: usize,
     limit: usize,
@@ -149,6 +151,7 @@ impl ListQuery {
         let found = LISTS.iter().find(|(name, ..)| *name == query.text("of"));
         let names = || LISTS.iter().map(|(name, ..)| *name).collect::<Vec<_>>();
         let (_, list, sorts) = found.ok_or_else(|| refuse("of", &names()))?;
+        // An empty `sort` parameter matches the first order, which is the default.
         let sort = sorts
             .iter()
             .find(|sort| [**sort, ""].contains(&query.text("sort")));
@@ -200,8 +203,8 @@ impl ListQuery {
         })
     }
 
-    /// Builds a part from the first rows in the requested order. Each item is the two halves of the
-    /// sort key, and the row.
+    /// Builds a part from the first rows in the requested order. Each item holds the sort key's
+    /// number, the sort key's name, and the row.
     pub(super) fn part<'a, T>(
         &self,
         rows: impl Iterator<Item = (u64, &'a str, T)>,
@@ -244,7 +247,8 @@ impl ListQuery {
         rows.sort_cold_by(|(one, _), (other, _)| self.directed(one.cmp(other)));
         // Several servers may report the same alert.
         rows.dedup_by(|(key, row), (kept_key, kept)| {
-            // Prefer a replica's own report of its progress over its leader's.
+            // Of two equal alerts, keep the one with a `reached` field. It is a replica's own
+            // report of its progress, which is preferred to its leader's report.
             if key == kept_key && row.get("reached").is_some() {
                 std::mem::swap(row, kept);
             }
@@ -256,6 +260,7 @@ impl ListQuery {
             let mut names = BTreeSet::new();
             rows.retain(|((_, name), _)| names.insert(name.clone()));
         }
+        // Do not count the rows that were merged or removed as duplicates.
         let total = total.saturating_sub(sent - rows.len());
         let page = rows.into_iter().skip(self.offset).take(self.limit);
         let rows: Vec<Value> = page.map(|(_, row)| row).collect();

@@ -46,6 +46,7 @@ pub(super) fn reveals_clients(query: &Query) -> bool {
         List::ConsumersOfClient,
         List::Failures,
     ];
+    // A flag that cannot be parsed counts as set, so that a malformed query needs a login.
     ListQuery::read(query).is_ok_and(|it| of_clients.contains(&it.list))
         || query.boolean("clients").unwrap_or(true)
         || query.boolean("detail").unwrap_or(true) && !query.text("consumer").is_empty()

@@ -15,6 +15,7 @@ use trunkline_shards::session::route::RouteRecord;
 /// The sort rank of a row. A truncated list loses healthy leaf nodes first.
 #[derive(Clone, Copy, Debug)]
 enum SortRank {
+    /// A route, a gateway, or the link to a hub.
     Backbone,
     Down,
     StrainedLeaf,
@@ -78,8 +79,8 @@ pub(super) async fn all_links(context: &MonitorContext) -> Result<Vec<RouteRecor
     Ok(all)
 }
 
-/// Each row includes this server's clock as `at_ms`, so that rates can be computed from two
-/// responses.
+/// Returns this server's rows of the cluster-wide list of pairs. Each row includes this server's
+/// clock as `at_ms`, so that rates can be computed from two responses.
 pub(super) async fn part(context: &MonitorContext, wanted: &ListQuery) -> Result<Part, Refusal> {
     let links = all_links(context).await?;
     let at_ms = context.clock().nanos() / 1_000_000;

@@ -1,7 +1,8 @@
-//! This server's part of each console list.
+//! This server's rows (its *part*) of each of the console's cluster-wide lists.
 //!
-//! `acc`, `stream`, `consumer` and `server` filter rows by exact name. With `detail`, the row of a
-//! stream or consumer includes its complete, current state and configuration.
+//! The query parameters `acc`, `stream`, `consumer` and `server` filter rows by exact name. With
+//! `detail`, the row of a stream or consumer includes its complete, current state and
+//! configuration.
 
 use super::listing::{List, ListQuery, Part, largest_first};
 use super::{accounts, copies, failures, flow, history as events, pairs};
@@ -23,8 +24,8 @@ use trunkline_monitor::troubles::rules::{self, Level, Trouble};
 use trunkline_os::machine::usage;
 use trunkline_shards::shard::survey::Inboxes;
 
-/// With `varied`, the number of alerts of each kind that sort first. This many are enough for the
-/// console to fold them into an expandable row.
+/// How many alerts of each kind are moved to the front if the query has `varied`. The console needs
+/// this many to fold them into an expandable row.
 const FOLD_THRESHOLD: usize = 4;
 
 pub(super) async fn own(
@@ -151,9 +152,12 @@ pub(super) fn severity_key(trouble: Option<&Trouble>, size: u64) -> u64 {
     rank << 62 | size.min((1 << 62) - 1)
 }
 
-/// Lists alerts. `of_servers` omits those of streams and consumers. `grouped` omits those caused by
-/// a missing server, and `cause` selects exactly those by the server's name. `varied` moves the
-/// first few of each kind to the front, so that many alerts of one kind do not hide the others.
+/// Lists alerts. These query parameters apply:
+/// - `of_servers` omits the alerts of streams and consumers.
+/// - `grouped` omits the alerts that are caused by a missing server.
+/// - `cause` selects only the alerts that are caused by the missing server with this name.
+/// - `varied` moves the first few alerts of each kind to the front, so that many alerts of one kind
+///   do not hide the others.
 fn troubles(mut all: Vec<Trouble>, wanted: &ListQuery, query: &Query) -> Result<Part, Refusal> {
     if query.boolean("of_servers")? {
         all.retain(|one| one.stream.is_empty());
@@ -172,6 +176,7 @@ fn troubles(mut all: Vec<Trouble>, wanted: &ListQuery, query: &Query) -> Result<
         let count = alike.entry(one.group()).or_default();
         *count += 1;
         let is_further = is_varied && *count > FOLD_THRESHOLD;
+        // Sort by level, but put the surplus alerts of each kind after all others.
         (u64::from(is_further) << 8 | one.level as u64, &**key, one)
     });
     Ok(wanted.part(rows, |one| json!(one)))
@@ -335,7 +340,8 @@ async fn connections(
     .await?;
     let rows = first.into_iter().map(|((figure, number), mut row)| {
         row["server"] = json!(server);
-        // With these, a user of the system account can ask this server to close the connection.
+        // With these two fields, a user of the system account can ask this server to close the
+        // connection.
         row["server_id"] = json!(context.server_state.info.server_id);
         row["system_account"] = json!(context.system_account());
         ((figure, format!("{number:020} {server}")), row)
@@ -347,7 +353,7 @@ async fn connections(
     })
 }
 
-/// Lists links. `kind`, `peer` and `cluster` select the links of one pair.
+/// Lists links. `kind`, `peer` and `cluster` select the links to one remote server.
 async fn links(
     context: &MonitorContext,
     wanted: &ListQuery,
@@ -394,8 +400,8 @@ async fn links(
 async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal> {
     let state = &context.server_state;
     let seconds = query.unsigned("history")?;
-    // Record the current servers, so that one shown on a page is reported as missing even if it
-    // leaves right away.
+    // Record the servers that are present now. A server that appears on this page is then reported
+    // as missing later, even if it leaves immediately.
     history::record_servers(context).await?;
     let now = Sample::new(context, &context.surveyor.counts().await?);
     let totals = context.surveyor.scan().await?.stream_totals().await?;

@@ -1,4 +1,5 @@
-//! Requests the other servers' parts of a list through the system account.
+//! Requests the other servers' parts (their first rows) of a cluster-wide list through the system
+//! account.
 
 use super::listing::Part;
 use serde::Deserialize;
@@ -48,7 +49,7 @@ pub(super) async fn ask(context: &MonitorContext, query: &Query) -> (Vec<Part>, 
     (parts.into_values().collect(), silent)
 }
 
-/// Looks up the names of the servers with these IDs in the routes.
+/// Returns the names of the servers with these IDs, as known from the routes.
 pub(super) async fn names(
     context: &MonitorContext,
     ids: &BTreeSet<String>,
@@ -61,6 +62,7 @@ pub(super) async fn names(
     Ok(found.map(|facts| facts.server_name).collect())
 }
 
+/// Broadcasts the query, and collects the peers' responses into `parts`, keyed by server ID.
 async fn gather(
     context: &MonitorContext,
     query: &Query,

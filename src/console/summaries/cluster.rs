@@ -1,5 +1,6 @@
 //! `/dashboard/cluster`: the other servers with their aggregated links, and any links missing from
-//! the mesh. The list needs no limit, because it is shorter than that of `/routez`.
+//! the full mesh of routes. The list has one entry per server, so it is shorter than that of
+//! `/routez` and needs no limit.
 
 use serde::Serialize;
 use std::net::IpAddr;

@@ -12,7 +12,7 @@ use trunkline_monitor::reply::{JSON, Refusal, Reply};
 use trunkline_routing::links::LinkKind;
 use trunkline_shards::session::route::RouteRecord;
 
-/// Maximum number of entries listed for each of leaf nodes, gateway links, and links that are down.
+/// Maximum length of each of the three lists: leaf nodes, gateway links, and links that are down.
 const LISTED_MAX: usize = 50;
 
 pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Refusal> {
@@ -41,7 +41,8 @@ pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Refusal> {
 #[derive(Debug, Serialize)]
 struct Edges<'a> {
     now: Time,
-    /// This and `gateways` count all links, including those not listed.
+    /// The total number of leaf node links. Like `gateways`, it includes the links that are not
+    /// listed.
     leafs: usize,
     gateways: usize,
     links: Vec<Link<'a>>,

@@ -18,8 +18,8 @@ const BRANCHES_MAX: usize = 200;
 const ACCOUNTS_MAX: usize = 100;
 const SLOW_CONSUMERS_MAX: usize = 50;
 
-/// Lists the tokens that follow the prefix `below` in subscription subjects, for the account `acc`
-/// or for all accounts.
+/// Lists one level of the subscription tree: the tokens that follow the prefix in the query
+/// parameter `below`. Covers the account `acc`, or all accounts.
 pub(crate) async fn subjects(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let name = query.text("acc");
     let account = match name {
@@ -97,7 +97,9 @@ struct Subjects<'a> {
 #[derive(Debug, Serialize)]
 struct Token {
     token: String,
+    /// The number of subscriptions whose subject ends with this token.
     ending: usize,
+    /// The number of subscriptions whose subject continues after this token.
     below: usize,
 }
 

@@ -44,6 +44,7 @@ struct Replicas<'a> {
     missing: Vec<&'a str>,
     trouble: Option<&'a str>,
     total: usize,
+    /// The number of streams that this server leads.
     led: usize,
     streams: Vec<Stream<'a>>,
 }
@@ -82,6 +83,7 @@ impl<'a> Stream<'a> {
         }
     }
 
+    /// A sort key that is greater for a stream that needs attention sooner.
     fn urgency(&self) -> (bool, bool, usize, u64) {
         let lag = self.lag.unwrap_or(0);
         (
