@@ -1,7 +1,10 @@
-//! Makes this server's hosts run the streams that the catalog assigns to it. *Control path.*
+//! Makes this server run the streams that the catalog assigns to it. A *host* runs one account's
+//! streams on one shard. *Control path.*
 //!
 //! [`LocalAssignments`] tracks what was sent to the hosts, and which streams are due for
 //! reconciliation. A [`Reconciler`] compares this with the catalog, once the catalog has caught up.
+//! The catalog is the meta group's replicated state. *Found* streams are those whose files were on
+//! disk at startup.
 //!
 //! Invariants
 //! - Files are deleted only if the catalog explicitly says so for that stream and this server.
@@ -31,7 +34,7 @@ pub(super) struct LocalAssignments {
     hosted: BTreeMap<u64, Hosted>,
     /// Streams whose accounts are not available on this server.
     unplaced: BTreeSet<u64>,
-    /// Streams to reconcile: `due` now, and `pending` with the next heartbeat.
+    /// Streams to reconcile: `due` now, and `deferred` with the next heartbeat.
     due: BTreeSet<u64>,
     pending: BTreeSet<u64>,
     pending_at: Option<Now>,
@@ -59,7 +62,7 @@ pub(super) struct Reconciler<'a> {
     pub(super) context: &'a mut Context,
 }
 
-/// Maximum number of streams reconciled in one slice.
+/// Maximum number of streams reconciled in one slice (one call of `Reconciler::run`).
 const STREAMS_A_SLICE: usize = 128;
 /// Maximum number of definition changes sent to hosts in one slice.
 const CHANGES_A_SLICE: usize = 1024;
@@ -76,7 +79,8 @@ impl LocalAssignments {
         self.due.append(&mut self.unplaced);
     }
 
-    /// Rechecks the left-out streams, because the catalog may have declined one or revoked that.
+    /// Schedules the left-out streams (found, but not run) for reconciliation. The catalog may have
+    /// declined to adopt one, or revoked such a decision.
     pub(super) fn review_left_out(&mut self) {
         self.due.extend(self.found.left_out());
     }
@@ -92,8 +96,8 @@ impl LocalAssignments {
         self.pending_at.get_or_insert_with(|| now.after(BEAT_EVERY));
     }
 
-    /// Schedules a stream for reconciliation, after a host or the coordinator has removed files of
-    /// it.
+    /// Schedules a stream for reconciliation, after a host or the coordinator has removed its
+    /// files.
     pub(super) fn review(&mut self, number: u64) {
         self.due.insert(number);
     }
@@ -202,8 +206,8 @@ impl Reconciler<'_> {
         let was_unplaced = local.unplaced.remove(&number);
         debug_assert!(hosted.is_none() || !was_unplaced && !local.found.contains(number));
         let Some(stream) = stream.filter(|stream| stream.holders.contains(&me)) else {
-            // The catalog has moved on without this server, which must not interfere with the
-            // stream.
+            // The catalog does not list this server as a holder of the stream, so this server must
+            // not interfere with it.
             if let Some(hosted) = hosted.filter(|it| !it.is_being_removed) {
                 context
                     .outbox
@@ -222,7 +226,8 @@ impl Reconciler<'_> {
         {
             return;
         }
-        // A host must first apply all entries of the Raft log to the files.
+        // Before the files are set aside, a host must run the stream to apply all entries of its
+        // Raft log to them.
         let must_be_kept = stream.has_bypassed(me)
             && (hosted.as_ref()).map_or_else(|| local.found.contains(number), |it| !it.is_kept);
         if stream.is_active_on(me) || must_be_kept {
@@ -230,6 +235,8 @@ impl Reconciler<'_> {
         }
         if let Some(hosted) = hosted {
             hosted.is_being_removed = true;
+            // The flag says whether the stream was deleted, rather than only removed from this
+            // server.
             let command = HostCommand::Remove(number, stream.phase == Phase::Deleted);
             context.outbox.send_to_host(hosted.host, command);
         } else if let Some(found) = local.found.claim(number) {

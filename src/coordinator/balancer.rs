@@ -21,14 +21,14 @@ pub(super) struct LeadBalancer {
     /// heartbeat.
     stepdowns: BTreeMap<u64, Now>,
     untold_stepdowns: Vec<u64>,
-    /// Streams whose leadership was gained since the last balancing pass. The report of a stepdown
-    /// may arrive later.
+    /// Streams whose leadership was gained since the last balancing pass. They are not transferred
+    /// yet, because the report of an operator's stepdown may still arrive.
     new_leads: BTreeSet<u64>,
     /// The time of the next balancing pass.
     spread_at: Option<Now>,
 }
 
-/// The range of uptime during which a server receives leaders.
+/// Leadership is only transferred to a server whose uptime is in this range.
 const SPREAD_WHILE: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(120);
 const SPREAD_EVERY: Duration = Duration::from_secs(1);
 const SPREAD_AT_ONCE: usize = 128;
@@ -38,7 +38,7 @@ impl LeadBalancer {
         self.new_leads.insert(number);
     }
 
-    /// Handles an operator's stepdown request to a local host.
+    /// Handles an operator's stepdown request for a stream that this server leads.
     pub(super) fn handle_own_stepdown(
         &mut self,
         number: u64,
@@ -108,6 +108,7 @@ impl LeadBalancer {
             })
         };
         let chosen = usage.led().filter(|(number, _)| suits(number));
+        // Transferring half of the difference makes the two counts equal.
         for (number, host) in chosen.take(((own - leads) / 2).min(SPREAD_AT_ONCE)) {
             context
                 .outbox

@@ -1,4 +1,5 @@
-//! The committed states of a cluster's catalog, and the indexes derived from them. *Control path.*
+//! The catalog: the meta group's committed key-value states, which describe the cluster's streams
+//! and servers, and the indexes derived from them. *Control path.*
 //!
 //! | state name | value |
 //! |---|---|
@@ -24,10 +25,11 @@ pub(super) struct Catalog {
     pub(super) log: Log,
     pub(super) streams: BTreeMap<u64, Arc<Assignment>>,
     pub(super) servers: BTreeMap<Peer, ServerRecord>,
-    /// Excludes deleted streams.
+    /// The indexes of each account's streams, by account name. Deleted streams are excluded.
     pub(super) accounts: BTreeMap<String, Account>,
     pub(super) loads: BTreeMap<Peer, Load>,
-    /// The streams that are waiting for a founder.
+    /// The streams that are waiting for their founder: the server that creates the stream, or its
+    /// new Raft group.
     pub(super) unfounded: BTreeSet<u64>,
     /// The streams that have changed and that the coordinator has not processed yet.
     pub(super) changed: BTreeSet<u64>,
@@ -42,7 +44,8 @@ pub(super) struct Catalog {
 #[derive(Debug, Default)]
 pub(super) struct Account {
     pub(super) names: BTreeMap<String, u64>,
-    /// During an update, a stream also claims its old subjects.
+    /// The subjects claimed by the account's streams. During an update, a stream also claims its
+    /// old subjects.
     pub(super) claims: Claims,
     /// The names of mirrors, keyed by the name of their origin.
     mirrors: BTreeMap<String, BTreeSet<String>>,
@@ -59,8 +62,8 @@ pub(super) struct ServerRecord {
     /// The server's boot id at the time when an operator removed or evacuated it.
     pub(super) dismissed: Option<u64>,
     pub(super) is_removed: bool,
-    /// Streams from its time as a standalone server whose names or subjects were taken when it
-    /// joined.
+    /// The numbers of the streams that the cluster declined to adopt. They date from the server's
+    /// time as a standalone server, and their names or subjects were already taken when it joined.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) declined: Vec<u64>,
 }
@@ -93,7 +96,7 @@ impl CatalogChangeSet {
     pub(super) fn put(&mut self, stream: Assignment) {
         let is_within = |some: &[Peer], all: &[Peer]| some.iter().all(|it| all.contains(it));
         debug_assert!(is_within(&stream.wanted, &stream.active));
-        // The holders of a deleted stream are removed one by one.
+        // The holders (servers with files) of a deleted stream are removed one by one.
         debug_assert!(stream.phase == Phase::Deleted || is_within(&stream.active, &stream.holders));
         self.streams.insert(stream.number, stream);
     }
@@ -138,7 +141,8 @@ impl StateMachine for Catalog {
 
     fn apply(&mut self, change: &Change<'_>) -> Forgotten {
         let (name, value) = match *change {
-            // Streams that the catalog has lost are reported as left out instead.
+            // The catalog does not record its own data loss. Streams that it has lost are reported
+            // as left out (found on disk, but not run) instead.
             Change::PutState(trunkline_log::LOSS_STATE, _) => return Forgotten::All,
             Change::PutState(name, value) => (name, Some(value)),
             Change::RemoveState(name) => (name, None),
@@ -171,12 +175,14 @@ impl Catalog {
             catalog.set(name, Some(&state.value));
             catalog.definitions.follow(&catalog.log, name);
         }
-        // A host receives all definitions with its assignment.
+        // No changes need to be sent, because a stream's host receives all its consumer definitions
+        // with the assignment.
         catalog.definitions.changed.clear();
         catalog
     }
 
-    /// Checks that no stream of the account claims any of `subjects`, ignoring the claims in `own`.
+    /// Checks that no stream of the account claims any of `subjects`, ignoring the claims in
+    /// `own_subjects`.
     pub(super) fn are_free(
         &mut self,
         account: &str,
@@ -187,6 +193,7 @@ impl Catalog {
         let Some(account) = self.accounts.get_mut(account) else {
             return Ok(());
         };
+        // Try to add the claims, then undo every change.
         account.claims.remove(own);
         let result = account.claims.add(subjects, comparison);
         if result.is_ok() {
@@ -233,6 +240,7 @@ impl Catalog {
         self.unreadable.remove(name);
         let is_read = match name[0] {
             b's' => match value.map(messages::read::<Assignment>) {
+                // The state has a value, but it cannot be decoded.
                 Some(None) => false,
                 new => {
                     self.set_stream(number, new.flatten().filter(|new| new.number == number));
@@ -288,6 +296,7 @@ impl Catalog {
             if mirrors.is_empty() {
                 account.mirrors.remove(&origin.name);
             }
+            // The origin lists its mirrors, so it has changed too.
             self.changed.extend(account.names.get(&origin.name));
         }
         let subjects = stream.subjects();

@@ -1,8 +1,8 @@
-//! This server's replica of the catalog: the committed states, and its member of the meta group.
-//! *Control path.*
+//! This server's replica of the catalog, which is the meta group's replicated state. The replica
+//! consists of the committed states and the local Raft member. *Control path.*
 //!
-//! The catalog is stored like a stream with the number [`StreamId::CATALOG`]. Its member is in the
-//! write-ahead log of the first shard.
+//! The catalog is stored like a stream with the number [`StreamId::CATALOG`]. Its Raft state is in
+//! the write-ahead log of the first shard.
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -68,6 +68,7 @@ impl CatalogReplica {
         let mut log = Log::in_files(CatalogReplica::directory(), 1, rng.next_u64());
         let applied = Applied {
             group: identity.group,
+            // A founder starts at index 1, and a joining member at 0.
             index: u64::from(!founders.0.is_empty()),
             erased_at: 0,
         };
@@ -144,8 +145,8 @@ impl CatalogReplica {
         std::mem::take(&mut catalog.have_servers_changed)
     }
 
-    /// Keeps the group's membership in sync with the server records. An unfit leader transfers
-    /// leadership.
+    /// Keeps the group's membership in sync with the server records. A leader that is leaving,
+    /// stopping or has a bad disk transfers leadership.
     pub(super) fn change_membership(&mut self, known_peers: &Peers, now: Now) {
         let wanted = self.wanted_servers(known_peers);
         let CatalogReplica { catalog, replica } = self;
@@ -172,7 +173,8 @@ impl CatalogReplica {
         }
     }
 
-    /// Ends a run, and sends the group's frames.
+    /// Ends a run of the coordinator, and sends the group's frames (Raft messages) to the other
+    /// members.
     pub(super) fn send_frames(&mut self, context: &mut Context) {
         let CatalogReplica { catalog, replica } = self;
         let others: Vec<Peer> = context.known_peers.servers.keys().copied().collect();

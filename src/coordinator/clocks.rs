@@ -21,7 +21,8 @@ const TOLERANCE: Duration = Duration::from_secs(2);
 /// Maximum decrease of a clock estimate per heartbeat. A heartbeat can arrive late, but never
 /// early.
 const DRIFT_A_BEAT: Duration = Duration::from_micros(250);
-/// A server that uses another clock ignores changes of its estimate that are smaller than this.
+/// A server that has adopted another server's clock ignores changes in the estimate of that clock
+/// that are smaller than this.
 const JITTER: Duration = Duration::from_millis(100);
 
 /// A reading of a server's own clock, as sent in its heartbeats.
@@ -72,9 +73,8 @@ impl Clocks {
             .insert(peer, (reading, WallClock::showing(shown, now)));
     }
 
-    /// Compares the clocks of the servers that `counts` accepts, and returns the clock to use.
-    /// `is_slow` returns whether the cluster has already seen a later time than a given clock
-    /// shows.
+    /// Compares the clocks of the servers that `is_included` accepts, and returns the clock to use.
+    /// `is_slow` returns whether a given clock is behind a time that the cluster has already seen.
     pub(super) fn review(
         &mut self,
         counts: impl Fn(Peer) -> bool,
@@ -87,8 +87,10 @@ impl Clocks {
         all.sort_cold();
         let is_near = |clock: WallClock| clock.distance(self.own) <= TOLERANCE;
         let near = all.iter().filter(|(clock, _)| is_near(*clock)).count();
-        // In a tie without evidence, the earlier clock wins, because it expires fewer messages.
+        // With an even count there are two medians, each a `(clock, is_confirmed)` pair. Without
+        // evidence for the later clock, the earlier one wins, because it expires fewer messages.
         let median = match (all[(all.len() - 1) / 2], all[all.len() / 2]) {
+            // Only the later clock is confirmed.
             ((_, false), (later, true)) => later,
             ((earlier, false), (later, false))
                 if earlier.distance(later) > TOLERANCE && is_slow(earlier) && !is_slow(later) =>

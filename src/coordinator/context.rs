@@ -48,9 +48,10 @@ pub(super) struct Context {
     pub(super) has_work: bool,
     /// Generates names that are visible to clients.
     names: Secrets,
-    /// The accounts whose fronts can receive responses, by name.
+    /// The ids of the known accounts, by name. Responses go to an account's frontend, which handles
+    /// its API requests.
     accounts: BTreeMap<String, AccountId>,
-    /// Responses and receipts for accounts from which the coordinator has not had a request yet.
+    /// Commands for the frontends of accounts from which the coordinator has not had a request yet.
     unanswered: Vec<(String, HostCommand)>,
 }
 
@@ -127,7 +128,8 @@ impl Context {
         ]
     }
 
-    /// Whether a request that waits for other servers, with the deadline `until`, has timed out.
+    /// Whether a request that waits for other servers, until `deadline`, has timed out. The
+    /// deadline is extended while servers are slow.
     pub(super) fn is_overdue(&self, until: Now) -> bool {
         let recovered_at = self.slow_at.map_or(until, |at| at.after(RECOVERY));
         recovered_at.clamp(until, until.after(EXTENSION_MAX)) <= self.time.now
@@ -170,6 +172,7 @@ impl Context {
 
     /// Sends a response to the client's server, which knows the client's subscription.
     pub(super) fn answer(&mut self, mut asked: ClientRequest, payload: Vec<u8>, is_refusal: bool) {
+        // The request travels back with its response. Only an audit needs its body.
         if asked.audited.is_none() {
             asked.body = Base64Bytes::default();
         }
@@ -202,7 +205,7 @@ impl Context {
         }
     }
 
-    /// Sends a command to the front of the named account.
+    /// Sends a command to the frontend of the named account.
     pub(super) fn send_to_account_front(&mut self, name: String, command: HostCommand) {
         if let Some(account) = self.accounts.get(&name) {
             self.outbox.send_to_front(*account, command);
@@ -212,7 +215,7 @@ impl Context {
         }
     }
 
-    /// Records an account's id, so that responses can be sent to its front.
+    /// Records an account's id, so that responses can be sent to its frontend.
     pub(super) fn learn_account(&mut self, name: &str, id: AccountId) {
         self.accounts.insert(name.to_owned(), id);
     }

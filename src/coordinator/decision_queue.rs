@@ -16,7 +16,7 @@ pub(super) struct DecisionQueue(FairQueue<Undecided>);
 #[derive(Debug)]
 struct Undecided(ClientRequest, Now);
 
-/// Maximum time that a request waits for its turn or for its stream.
+/// Maximum time that a request waits in the queue, or for its stream to become ready.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl Queued for Undecided {

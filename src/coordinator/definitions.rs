@@ -1,9 +1,9 @@
 //! The catalog's copies of the definitions of long-lived consumers. *Control path.*
 //!
-//! A consumer lives in its stream's log. The catalog keeps a copy of the definition, so that the
-//! consumer can be recreated when no replica has that log any more: after a restart of a memory
-//! stream, or on a wiped server. The stream's leader keeps the copy up to date
-//! (`host/replica/definitions.rs`).
+//! A consumer lives in its stream's log. The catalog (the meta group's replicated key-value states)
+//! keeps a copy of the definition, so that the consumer can be recreated when no replica has that
+//! log any more: after a restart of a memory stream, or on a wiped server. The stream's leader
+//! keeps the copy up to date (`host/replica/definitions.rs`).
 //!
 //! Each definition is a separate state, named `c`, the stream's number in hexadecimal, a dot, and
 //! the consumer's name. Earlier versions preserve these states without reading them.
@@ -18,7 +18,8 @@ use trunkline_log::Log;
 /// Sets that the catalog derives from the definition states.
 #[derive(Debug, Default)]
 pub(super) struct Definitions {
-    /// The changed definitions, by stream and consumer, that have not been sent to the hosts yet.
+    /// The changed definitions, by stream and consumer, that have not been sent to the streams'
+    /// hosts (the parts that run them on the shards) yet.
     pub(super) changed: BTreeSet<(u64, String)>,
     /// Streams that no longer exist but still have definitions.
     pub(super) orphaned: BTreeSet<u64>,
@@ -78,6 +79,7 @@ pub(super) fn letter_subjects(log: &Log, from: &[u8]) -> (Vec<(u64, String)>, Op
     let mut states = states.take_while(|(state, _)| state.starts_with(b"c"));
     let page = states.by_ref().take(SURVEYED_CONSUMERS);
     let found = page.filter_map(|(state, saved)| {
+        // Skip the JSON parsing if the key does not occur at all.
         memchr::memmem::find(&saved.value, DEAD_LETTER_KEY.as_bytes())?;
         let (digits, _) = std::str::from_utf8(&state[1..]).ok()?.split_once('.')?;
         let definition: WithMetadata = serde_json::from_slice(&saved.value).ok()?;

@@ -11,10 +11,10 @@
 //! | its kernel responds, but its process is silent | after `peer_timeout` |
 //! | bytes arrive on any link, however slowly | never |
 //!
-//! Both timeouts restart after a pause of this server.
+//! Both timeouts restart after a pause of this server: a period in which its process did not run.
 //!
 //! Invariants
-//! - A server that is up also has `is_heard` set.
+//! - A server that is up also has `is_reachable` set.
 //! - This server has no entry, and there are at most [`SERVERS_MAX`] entries.
 
 use super::context::Context;
@@ -40,12 +40,12 @@ struct PeerRecord {
     beat: Heartbeat,
     at: Now,
     signs: PeerLiveness,
-    /// Another process with the same name has sent a heartbeat since, so the liveness data may be
-    /// that process's.
+    /// Another process with the same name has sent a heartbeat since `received_at`, so the liveness
+    /// data may be that process's.
     has_twin: bool,
     /// The server is alive, and its links are open.
     is_heard: bool,
-    /// Since when it and this server have been receiving each other's heartbeats.
+    /// Since when the peer and this server have been receiving each other's heartbeats.
     up_since: Option<Now>,
 }
 
@@ -164,6 +164,7 @@ impl FailureDetector {
             if !one.is_heard {
                 one.signs.set_watched(false);
             }
+            // `hears` lists the boot ids of the servers whose heartbeats the sender receives.
             let is_up = one.is_heard && one.beat.hears.contains(&boot);
             if is_up && one.up_since.is_none() {
                 self.joined_at = now;
@@ -214,6 +215,7 @@ impl FailureDetector {
     /// Whether this server was just paused, or any live server is slow.
     pub(super) fn is_any_slow(&self, now: Now) -> bool {
         let mut up = self.heard.values().filter(|one| one.up_since.is_some());
+        // `has_waited_for` is false shortly after a pause.
         !self.has_waited_for(now, now) || up.any(|one| one.signs.is_slow(now))
     }
 
@@ -222,7 +224,8 @@ impl FailureDetector {
         self.heard.get(&server).map(|one| now.since(one.at))
     }
 
-    /// How long all live servers have been running without a heartbeat from `server`.
+    /// How long `server` has sent no heartbeat, counting only the time since the last server came
+    /// up.
     pub(super) fn awaited_for(&self, server: Peer, now: Now) -> Duration {
         let heard_at = self.heard.get(&server).map_or(Now::ZERO, |one| one.at);
         now.since(heard_at.max(self.joined_at))

@@ -25,8 +25,8 @@ const STALL_MIN: Duration = Duration::from_secs(1);
 
 impl DiskWatch {
     /// Records an observation. `progress` is the count of completed writes, or `None` while the
-    /// disk is idle. `patience` is the longest tolerated pause. Returns a log line if the verdict
-    /// has changed.
+    /// disk is idle. `peer_timeout` is the longest tolerated pause. Returns a log line if the disk
+    /// has become stuck, or has recovered.
     pub(super) fn observe(
         &mut self,
         progress: Option<u64>,

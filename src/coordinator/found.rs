@@ -1,7 +1,9 @@
-//! Holds the streams found in the store at startup, until they are given to a host. *Control path.*
+//! Holds the streams found in the store at startup, until they are given to a host (the part that
+//! runs an account's streams on one shard). *Control path.*
 //!
-//! The streams wait until the catalog has caught up. Each is then given to a host, or offered for
-//! adoption if it has never been in a cluster, or left out with its files untouched.
+//! The streams wait until the catalog (the meta group's replicated state) has caught up. Each is
+//! then given to a host, or offered for adoption if it has never been in a cluster, or *left out*:
+//! it is not run, and its files stay untouched.
 //!
 //! Invariant: no stream is added after startup.
 
@@ -36,7 +38,7 @@ pub(super) struct FoundStreams {
 #[derive(Debug)]
 struct Unclaimed {
     found: FoundFiles,
-    /// `None` if the entry cannot be read.
+    /// The stream's stored configuration and creation time. `None` if they cannot be read.
     entry: Option<Entry>,
     has_been_in_cluster: bool,
 }
@@ -163,8 +165,8 @@ impl FoundStreams {
         self.left_out.remove(&number);
     }
 
-    /// Offers a stream that the catalog does not place here for adoption, or leaves it out. Returns
-    /// the update to send to the meta leader.
+    /// Handles a found stream that the catalog does not place on this server: offers it to the
+    /// cluster for adoption, or leaves it out. Returns the update to send to the meta leader.
     pub(super) fn offer(
         &mut self,
         number: u64,
@@ -180,7 +182,7 @@ impl FoundStreams {
             .get(&me)
             .is_some_and(|it| it.declined.contains(&number));
         let before = self.left_out.get(&number).map(|it| it.reason);
-        // An operator has requested the stream's adoption.
+        // The stream is no longer declined, because an operator has requested its adoption.
         if !is_declined
             && matches!(
                 before,
@@ -239,8 +241,8 @@ impl FoundStreams {
             catalog,
             &mut context.outbox,
         );
-        // Without a decline, the stream's old messages would reappear when the other stream is
-        // deleted.
+        // Have the catalog record the conflict. Otherwise this stream would be adopted once the
+        // conflicting stream is deleted, and its old messages would reappear.
         matches!(
             reason,
             Reason::Taken {
@@ -299,8 +301,8 @@ impl FoundStreams {
         all.take(REPORTED_MAX).collect()
     }
 
-    /// Lists the streams that are left out. On a server that is shut out of its cluster, that is
-    /// all streams.
+    /// Lists the streams that are left out. If this server cannot join its cluster (`is_shut_out`),
+    /// all of its streams are.
     pub(super) fn report(
         &self,
         catalog: Option<&Catalog>,

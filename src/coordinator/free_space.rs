@@ -26,7 +26,8 @@ pub(super) struct FreeSpaceReport {
     free: [i64; 2],
     /// The bytes of entries that its disk can accept at one time.
     disk: i64,
-    /// The minimum of the above that will remain once its followers have caught up.
+    /// The slack: the free bytes, by limit and on disk, that will remain once the server's follower
+    /// replicas have caught up.
     slack: [i64; 2],
     /// Per other server: the streams that this server leads with a member there, and the streams
     /// that it follows from there.
@@ -39,9 +40,11 @@ type Sum = (i64, u64);
 
 #[derive(Debug, Default)]
 pub(super) struct FreeSpaceReports {
-    /// Each server's last report, with how much of the local leaders' growth it covers.
+    /// Each server's last report, with the bytes of growth of locally led streams that the report
+    /// already includes.
     heard: BTreeMap<Peer, (FreeSpaceReport, [i64; 2])>,
-    /// The bytes that local followers have yet to store, and when the sums last agreed.
+    /// The bytes that local followers have yet to store, and when the digests of the leaders' and
+    /// followers' totals last matched. Indexed by storage type.
     owed: [(i64, Now); 2],
     /// Whether this server is near its limit while most others are not.
     is_cramped: [bool; 2],
@@ -167,6 +170,7 @@ impl FreeSpaceReports {
             let step = (least.unwrap_or(0) / 8).max(REPORT_STEP_MIN);
             rooms.report_step[kind].store(step, Relaxed);
 
+            // Hysteresis: the state is entered below 1/16 of the limit, and left above 1/8.
             let mark = max / if self.is_cramped[kind] { 8 } else { 16 };
             let roomier = others.filter(|it| *it > slack + max / 4);
             let is_cramped = max > 0
@@ -178,6 +182,8 @@ impl FreeSpaceReports {
         is_news
     }
 
+    /// Stores a peer's ceilings: how far the local leaders' total growth may go before that peer is
+    /// out of space.
     fn set_ceilings(
         &self,
         peer: Peer,
@@ -191,7 +197,8 @@ impl FreeSpaceReports {
             let owed = leaders.map(|(leader, (theirs, _))| {
                 let led = find(&theirs.led, peer, kind);
                 let followed = find(&report.followed, *leader, kind);
-                // The follower's report may be the more recent one.
+                // Count the lag only if the digests match. It is clamped at 0, because the
+                // follower's report may be the more recent one.
                 i64::from(led.1 == followed.1) * (led.0 - followed.0).max(0)
             });
             let left = covered - owed.fold(0, |sum, one| (sum + one).min(UNLIMITED));

@@ -13,15 +13,18 @@ use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::BEAT_EVERY;
 use trunkline_jetstream::cluster::messages::StreamUsage;
 
-/// The status that a server sends to all others, four times per second.
+/// The status that a server sends to all others, four times per second. In the field comments, "it"
+/// is the sender.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Heartbeat {
     pub(super) name: String,
     pub(super) cluster_name: String,
+    /// The boot id: a random number that changes on every restart.
     pub(super) boot: u64,
     pub(super) tags: Vec<String>,
     pub(super) is_leaving: bool,
+    /// The bytes that streams may reserve on the server, in memory and in files.
     pub(super) capacity: [u64; 2],
     /// The server's disk has had pending writes for a second without completing any.
     pub(super) is_stalled: bool,
@@ -33,12 +36,13 @@ pub(super) struct Heartbeat {
     pub(super) cluster: u64,
     /// The meta group's number, and the term and index of the server's last entry in it.
     pub(super) log: (u64, u64, u64),
-    /// Its catalog has been replicated to a majority of the configured servers.
+    /// Its catalog (the meta group's state) has been replicated to a majority of the configured
+    /// servers.
     pub(super) is_established: bool,
     /// The founders of the meta group, until it is established.
     pub(super) founders: Members,
-    /// While it has no cluster: the member id that it would have as a founder, and the founders
-    /// that it proposes.
+    /// While it has no cluster: the member id that it would have as a founder, and a number that
+    /// identifies the founders that it proposes.
     pub(super) offer: (u64, u64),
     /// If it is the meta leader: its term and commit index.
     pub(super) lead: Option<(u64, u64)>,
@@ -47,7 +51,8 @@ pub(super) struct Heartbeat {
     pub(super) ballot: Option<Ballot>,
     /// The number of replicated streams that it leads.
     pub(super) leads: usize,
-    /// The number of streams that it offers for adoption.
+    /// The number of streams from its time as a standalone server that it offers to the cluster for
+    /// adoption.
     pub(super) offers: usize,
     /// Its streams that the cluster has declined to adopt.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -74,19 +79,20 @@ pub(super) struct Heartbeat {
     pub(super) member: Option<u64>,
     /// It has catalog files and a Raft log, but cannot continue from them.
     pub(super) has_damaged_catalog: bool,
-    /// Omitted by earlier versions.
+    /// Its free space. Omitted by earlier versions.
     pub(super) room: Option<FreeSpaceReport>,
-    /// Omitted by releases before 0.5.
+    /// Its wall clock. Omitted by releases before 0.5.
     pub(super) clock: Option<Reading>,
 }
 
-/// A declined stream, as reported in heartbeats.
+/// A stream that the cluster has declined to adopt, as reported in heartbeats.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Declined {
     /// A hash of the stream's account and name.
     pub(super) key: u64,
     pub(super) number: u64,
+    /// The stream's last sequence.
     pub(super) last: u64,
 }
 

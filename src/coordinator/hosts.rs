@@ -1,5 +1,5 @@
-//! Tracks this server's hosts: which ones receive the peer list, and how many streams each has.
-//! *Control path.*
+//! Tracks this server's hosts: which ones receive the peer list, and how many streams each has. A
+//! *host* runs one account's streams on one shard. *Control path.*
 //!
 //! Invariants
 //! - A host receives the peer list before its first stream, and again after every change.
@@ -25,7 +25,8 @@ pub(super) struct Hosts {
     capacities: BTreeMap<AccountId, Arc<AccountCapacity>>,
 }
 
-/// The lowest unused [`Assignment::ordinal`]. Such numbers spread evenly over any number of shards.
+/// The lowest unused [`Assignment::ordinal`]. Dense ordinals spread streams evenly over any number
+/// of shards.
 pub(super) fn free_ordinal(catalog: &Catalog) -> u32 {
     let mut is_taken = vec![false; catalog.streams.len() + 1];
     let streams = catalog.streams.values();
@@ -58,15 +59,17 @@ impl Hosts {
     }
 
     /// Chooses the host for a new stream of this account, and counts the stream. A replicated
-    /// stream gets the same shard number on all servers, so that few replica links are needed. Any
-    /// other stream goes to the host with the fewest streams.
+    /// stream gets the same shard number on all servers, so that few replica links (connections
+    /// between the shards of two servers) are needed. Any other stream goes to the host with the
+    /// fewest streams.
     pub(super) fn add_stream(
         &mut self,
         account: AccountId,
         stream: &Assignment,
         context: &Context,
     ) -> HostId {
-        // Servers that share a machine start with different shards.
+        // Start the search at a different shard on each server, in case several servers share a
+        // machine.
         let count = context.setup.shards;
         let place = context
             .known_peers
@@ -81,6 +84,7 @@ impl Hosts {
                 self.totals.get(shard).copied(),
             )
         };
+        // Only a replicated stream has a Raft group, and so a group number above 0.
         let common = (stream.group > 0).then(|| stream.ordinal.map_or(stream.number, u64::from));
         let common = common.and_then(|it| u8::try_from(it % count.max(1) as u64).ok());
         let shard = common.map(ShardId).or_else(|| shards.min_by_key(load));

@@ -1,4 +1,5 @@
-//! Derives the peer list from heartbeats and from the catalog's server records. *Control path.*
+//! Derives the peer list from heartbeats and from the server records in the catalog (the meta
+//! group's state). *Control path.*
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -68,7 +69,8 @@ pub(super) fn derive(
     for (peer, server) in servers.iter_mut().filter(|(_, it)| !it.is_up) {
         server.is_overdue = detector.awaited_for(*peer, context.time.now) >= ABSENT_WAIT;
     }
-    // Earlier versions report no cluster name, and do not support gateways.
+    // Earlier versions report no cluster name, and do not support gateways. So if there are no
+    // gateways and no other cluster is known, assume that they are in this server's cluster.
     if setup.gateways.is_empty() {
         let is_own = |it: &Presence| ["", &setup.cluster_name].contains(&&*it.cluster_name);
         if servers.values().all(is_own) {
@@ -103,7 +105,8 @@ pub(super) fn log_changes(
         let was_up = old.servers.get(peer).is_some_and(|before| before.is_up);
         if was_up != server.is_up {
             let (level, what) = match was_up {
-                // After a long pause of this server, the queued heartbeats report this.
+                // The peer is alive, but does not receive this server's heartbeats. After a long
+                // pause of this server, the peer's queued heartbeats report that.
                 true if detector.is_heard(*peer) => {
                     (Level::Warn, "has lost contact with this server")
                 }

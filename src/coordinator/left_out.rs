@@ -2,8 +2,9 @@
 //! *Control path.*
 //!
 //! Each raises an alert until an operator brings it back or removes its files. A stream whose name
-//! or subjects were taken is marked as *declined* in the catalog, so that it does not reappear on
-//! its own when the other stream is deleted. An adoption request revokes that mark.
+//! or subjects were taken is marked as *declined* in the catalog (the meta group's state), so that
+//! it does not reappear on its own when the other stream is deleted. An adoption request revokes
+//! that mark.
 
 use super::catalog::Catalog;
 use trunkline_api::json::Time;
@@ -30,12 +31,13 @@ pub(super) enum Reason {
     /// The stream has been in a cluster, but the catalog does not place it here.
     Unplaced,
     Unreadable,
-    /// The stream belongs to a leaderless catalog, while the other servers have a different
-    /// catalog.
+    /// This server's catalog has no leader, and the other servers belong to a different JetStream
+    /// cluster.
     ShutOut,
 }
 
-/// Maximum number of streams in a heartbeat or a report. Further ones appear as these are resolved.
+/// Maximum number of streams in a heartbeat or a report. Further ones appear as the reported ones
+/// are resolved.
 pub(super) const REPORTED_MAX: usize = 256;
 
 /// Hashes a stream's account and name, to identify it in a heartbeat.
@@ -50,6 +52,7 @@ impl LeftOut {
                               its store, and start it again";
         let name = &self.stream;
         let rival = catalog.and_then(|catalog| catalog.named(&self.account, name));
+        // The files are superseded if the cluster has the same stream, with at least the same data.
         let (why, is_superseded) = match self.reason {
             Reason::Taken { created, last, .. } => {
                 let adopt =

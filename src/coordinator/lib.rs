@@ -1,8 +1,9 @@
-//! The coordinator: the part of a server that keeps it in its JetStream cluster. Like a host, it
-//! does no I/O itself. *Control path.*
+//! The coordinator: the part of a server that keeps it in its JetStream cluster. It does no I/O
+//! itself. *Control path.*
 //!
-//! A [`Coordinator`] only routes inputs to its parts, and runs them in order. Each file below uses
-//! only the files above it.
+//! The *catalog* is the meta group's replicated state: the cluster's streams and servers. A *host*
+//! runs one account's streams on one shard. A [`Coordinator`] only routes inputs to its parts, and
+//! runs them in order. Each file below uses only the files above it in the table.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -130,7 +131,8 @@ pub struct Coordinator {
     usage: Usage,
     balancer: LeadBalancer,
     requests: WaitingRequests,
-    /// When local replicas were found to have forked, by account and name.
+    /// When local replicas were found to have forked (diverged from their group's history), by
+    /// account and name.
     forks: BTreeMap<(String, String), Now>,
     /// Set while this server is the meta leader.
     leader: Option<Box<Leader>>,
@@ -141,8 +143,8 @@ const BEATS: InterestId = InterestId(1);
 const PRESENCE: InterestId = InterestId(2);
 const OPERATORS: InterestId = InterestId(3);
 const RESCUE: InterestId = InterestId(4);
-/// The first of three subscriptions that let a hub pick one server for a request to the domain. The
-/// request itself is mapped, and arrives at [`OPERATORS`].
+/// The id of the first of three subscriptions. They let a hub choose one server for a request to
+/// this JetStream domain. The request itself is mapped, and arrives at [`OPERATORS`].
 const OF_DOMAIN: InterestId = InterestId(5);
 /// The first inbox subscription. Each cluster that the server has been in since startup gets the
 /// next id.
@@ -213,8 +215,8 @@ impl Coordinator {
         }
     }
 
-    /// Sets the current time. `own` is on the server's own clock, while the coordinator uses the
-    /// cluster's clock.
+    /// Sets the current time. `local_time` is on the server's own clock, while the coordinator uses
+    /// the cluster's clock.
     fn set_time(&mut self, own: Moment) {
         if self.clocks.set_own(own) {
             self.context.beat_timer.send_soon();
@@ -256,6 +258,8 @@ impl Coordinator {
             OPERATORS | RESCUE => {
                 self.handle_operator_message(message, is_from_client, id == RESCUE)
             }
+            // Clients must not pose as servers. The presence and domain subscriptions exist only to
+            // advertise interest.
             _ if is_from_client || id == PRESENCE || (OF_DOMAIN..FIRST_INBOX).contains(&id) => {}
             BEATS => self.handle_heartbeat(bytes),
             _ if messages::is_control(bytes) => match messages::read(bytes) {
@@ -379,8 +383,8 @@ impl Coordinator {
                     self.context.outbox.send_to_host(host, command);
                 }
             }
-            // The sender will resend its message to the next leader, or its survey has already
-            // ended.
+            // This server is not the meta leader. The sender will resend its message to the next
+            // leader, or its stats query has already ended.
             (
                 ControlMessage::Updates(..)
                 | ControlMessage::Redefined(..)
@@ -484,7 +488,7 @@ impl Coordinator {
         }
     }
 
-    /// Runs one slice of the work that is due.
+    /// Runs a bounded amount of the work that is due.
     pub fn run(&mut self, time: Moment, network: &mut dyn Network) {
         self.set_time(time);
         self.context.has_work = false;
@@ -551,6 +555,7 @@ impl Coordinator {
             let record = membership.catalog().and_then(|it| it.servers.get(&peer));
             self.detector.is_heard(peer) || record.is_some_and(|it| !it.is_removed)
         };
+        // A clock is slow if some stream was created at a later time than it shows.
         let is_slow = |clock| {
             let time = Time::since_epoch(Moment::on(clock, context.time.now).wall);
             let mut streams = membership
@@ -622,7 +627,8 @@ impl Coordinator {
         if self.is_catalog_current() && self.membership.mark_current() {
             self.assignments.review_all();
         }
-        // A snapshot may deliver streams with the same name in any order.
+        // Do not reconcile while a Raft snapshot is being received, because it may deliver streams
+        // with the same name in any order.
         if self.membership.has_been_current()
             && let Some(own) = self.membership.replica_mut()
             && !own.replica.is_receiving()
@@ -653,8 +659,8 @@ impl Coordinator {
         }
     }
 
-    /// Forwards a local host's definitions to the meta leader, unless that runs an earlier version
-    /// that cannot read them.
+    /// Forwards a local host's consumer definitions to the meta leader, unless the leader runs an
+    /// earlier version that cannot read them.
     fn send_definitions(&mut self, changes: DefinitionChanges) {
         let me = self.context.known_peers.me;
         let can_read = |peer: &Peer| {

@@ -1,5 +1,5 @@
-//! Lists the consumers of an unavailable stream, from the definitions in the catalog. *Control
-//! path.*
+//! Lists the consumers of an unavailable stream, from the definitions in the catalog (the meta
+//! group's state). *Control path.*
 
 use super::catalog::Catalog;
 use super::definitions;
@@ -32,8 +32,8 @@ pub(super) fn list(
         return None;
     }
     let log = &catalog.log;
-    // There are no definitions after an earlier version, with a full catalog, or for ephemeral
-    // consumers.
+    // Without any definition, the consumers are unknown. Earlier versions store no definitions, a
+    // full catalog rejects them, and ephemeral consumers have none.
     definitions::of_stream(log, stream.number).next()?;
     let all = || {
         let all = definitions::of_stream(log, stream.number);
@@ -48,7 +48,8 @@ pub(super) fn list(
     let names: Vec<&str> = all().skip(offset).take(NAMES_SHOWN).collect();
     let (total, consumers, missing): (_, &[&str], &[&str]) = match call.kind {
         Kind::ConsumerNames => (total, &names, &[]),
-        // Clients request more pages until they have received `total` consumers.
+        // A consumer list reports all names as missing. Clients request more pages until they have
+        // received `total` consumers, so setting it to `offset` ends their paging.
         _ => (offset, &[], &names),
     };
     let page = Page {

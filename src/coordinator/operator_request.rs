@@ -24,7 +24,7 @@ pub(super) enum OperatorRequest<'a> {
     RemoveServer,
     EvacuateServer,
     Purge(&'a str),
-    /// Contains the account and the stream.
+    /// This and `CancelMove` contain the names of the account and the stream.
     Move(&'a str, &'a str),
     CancelMove(&'a str, &'a str),
 }
@@ -70,7 +70,7 @@ pub(super) struct Purged {
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 impl<'a> OperatorRequest<'a> {
-    /// The request's row in the admission table.
+    /// The request's row in the admission table, which decides who may send each kind of request.
     fn row(self) -> Request {
         match self {
             OperatorRequest::StepDown => Request::MetaStepDown,

@@ -1,8 +1,8 @@
 //! The coordinator's outputs, which its shard executes. *Control path.*
 //!
 //! Invariant: outputs are returned in the order of the variants of [`Output`], and in FIFO order
-//! within a variant. A subscription therefore exists before the message that invites others to use
-//! it is sent.
+//! within a variant. A new subscription therefore takes effect before any message that makes other
+//! servers send to it.
 
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_api::history::Event;
@@ -15,10 +15,11 @@ use trunkline_jetstream::interest::InterestChange;
 use trunkline_log::FileOp;
 use trunkline_wal::Update;
 
-/// An account's JetStream on a given shard. `None` means the shard of the account's front.
+/// An account's JetStream on a given shard. `None` means the shard of the account's frontend, which
+/// handles its API requests.
 pub type Address = (AccountId, Option<ShardId>);
 
-/// Identifies a host on this server.
+/// Identifies a host: the part of this server that runs one account's streams on one shard.
 pub(super) type HostId = (AccountId, ShardId);
 
 /// An action for the shard to execute on behalf of the coordinator.

@@ -1,6 +1,6 @@
-//! Removes directories and Raft members that no host owns. *Control path.*
+//! Removes directories and Raft members that belong to no running stream. *Control path.*
 //!
-//! Invariant: each counts as being removed until its removal is durable.
+//! Invariant: a directory or member counts as being removed until its removal is durable.
 
 use super::outbox::Outbox;
 use std::collections::BTreeMap;
@@ -19,11 +19,12 @@ pub(super) struct Removals {
     logs: BTreeMap<u64, (LogId, Log, u64)>,
     /// Keyed by stream number.
     members: BTreeMap<u64, RaftLog>,
-    /// When to retry failed removals. A server without a catalog can have those too.
+    /// When to retry failed removals. Removals have their own timer, because they can fail on a
+    /// server that has no catalog replica.
     retry_at: Option<Now>,
 }
 
-/// Maximum number of directories processed in one slice.
+/// Maximum number of directories processed in one call of `submit_file_ops`.
 const REMOVALS_A_SLICE: usize = 128;
 
 impl Removals {
@@ -64,7 +65,8 @@ impl Removals {
         self.remove_directory(found.directory, number);
     }
 
-    /// `now` is [`Now::NEVER`] during shutdown.
+    /// Submits the pending removals, and retries failed ones. `now` is [`Now::NEVER`] during
+    /// shutdown.
     pub(super) fn submit_file_ops(&mut self, now: Now, outbox: &mut Outbox) {
         let is_due = now < Now::NEVER && self.retry_at.is_none_or(|at| at <= now);
         for (id, log, _) in self.logs.values_mut().take(REMOVALS_A_SLICE) {

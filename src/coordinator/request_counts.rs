@@ -19,7 +19,7 @@ pub(super) struct RequestCounts {
 const ACCOUNTS_A_BEAT: usize = 1024;
 
 impl RequestCounts {
-    /// Adds requests that a local host has counted.
+    /// Adds requests that a shard of this server has counted.
     pub(super) fn add_own(&mut self, me: Peer, account: String, further: ApiCounts) {
         let own = self
             .accounts
@@ -38,6 +38,7 @@ impl RequestCounts {
         boot: u64,
         counts: Vec<(String, ApiCounts)>,
     ) {
+        // The server has restarted, so discard its old counts.
         if self.boots.insert(from, boot).is_some_and(|it| it != boot) {
             self.accounts.retain(|_, by_server| {
                 by_server.remove(&from);
@@ -63,7 +64,7 @@ impl RequestCounts {
         names.filter_map(own).collect()
     }
 
-    /// The sum over all servers. `fresh` is what the server `origin` has just reported, which may
+    /// The sum over all servers. `latest` is what the server `origin` has just reported, which may
     /// be newer than its heartbeats.
     pub(super) fn sum(&self, account: &str, origin: Peer, fresh: ApiCounts) -> ApiCounts {
         let mut sum = fresh;

@@ -85,7 +85,7 @@ impl WaitingRequests {
         }
     }
 
-    /// Queues a request from a front, a host or another server.
+    /// Queues a request from a shard of this server, or from another server.
     pub(super) fn hold(&mut self, asked: ClientRequest, context: &mut Context) {
         self.hold_as(asked, false, context);
     }
@@ -126,11 +126,14 @@ impl WaitingRequests {
 }
 
 impl Forwarder<'_> {
-    /// Returns the request if it must keep waiting.
+    /// Forwards a request, or responds to it if it has timed out. Returns the request if it must
+    /// keep waiting.
     fn forward(&mut self, mut waiting: Waiting, network: &mut dyn Network) -> Option<Waiting> {
         let asked = &waiting.asked;
         let cluster = self.context.known_peers.cluster;
         let call = Call::of(asked.subject.as_bytes());
+        // A nonzero revision means that the meta leader has decided the request, and the stream's
+        // leader must respond.
         let stream = call.filter(|call| is_for_stream(call) || asked.revision > 0);
         let subject = stream.map(|call| subjects::leader(cluster, &asked.account, call.stream));
         let leader = self
@@ -218,7 +221,8 @@ impl Forwarder<'_> {
         }
         match (up.filter(|_| !is_offline), kind) {
             (Some(_), Kind::StreamInfo) => {
-                // A server starts its replicas only once its catalog has caught up.
+                // A server starts its replicas only once its catalog (the meta group's state) has
+                // caught up, so look for a replica that has subscribed.
                 let up = stream
                     .active
                     .iter()
@@ -230,6 +234,7 @@ impl Forwarder<'_> {
                     return self.context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
                 };
                 asked.is_for_any_replica = true;
+                // Prevent the request from being forwarded again.
                 asked.hops = HOPS_MAX + 1;
                 self.context.outbox.publish(
                     subject,

@@ -20,13 +20,15 @@ pub struct Setup {
     pub routed: Routed,
     /// The other configured clusters, each with its number of URLs.
     pub gateways: Vec<(String, usize)>,
+    /// A stream's replicas must differ in their tags with this prefix. Empty for no constraint.
     pub unique_tag: String,
+    /// Maximum number of replicated streams per server, or 0 for no limit.
     pub max_ha_assets: u64,
     /// Another server is considered down once its process (`peer_timeout`) or its machine
     /// (`unreachable_timeout`) has been silent for this long.
     pub peer_timeout: Duration,
     pub unreachable_timeout: Duration,
-    /// `on_lost_majority: continue`.
+    /// Whether `on_lost_majority` is set to `continue`.
     pub continues_without_majority: bool,
     /// Whether the meta leader rebalances automatically, and the rate limit in bytes per second.
     pub rebalances: bool,

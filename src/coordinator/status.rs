@@ -14,11 +14,11 @@ use trunkline_jetstream::config::extensions::{ARCHIVE_KEY, switch};
 use trunkline_jetstream::config::{Storage, StreamConfig};
 use trunkline_log::tap::{Catalog, CatalogStream};
 
-/// How long a fork stays in the report. It is repaired within moments, but an operator must still
-/// learn of it.
+/// How long a fork (a replica that has diverged from its group) or a rescue stays in the report. A
+/// fork is repaired within moments, but an operator must still learn of it.
 pub(super) const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Maximum number of waiting streams in the report. Each of them also has a missing-leader alert
+/// Maximum number of leaderless streams in the report. Each of them also has a missing-leader alert
 /// and a log line.
 const WAITS_SHOWN_MAX: usize = 1000;
 
@@ -88,8 +88,8 @@ impl Coordinator {
     }
 
     /// Returns one page of the dead letter subjects in the catalog. A dead letter stream may be on
-    /// a different server than the consumer, and this tells its server which subjects to count.
-    /// `from` is a cursor that starts empty.
+    /// a different server than the consumer, and its server needs this list to know which subjects
+    /// to count. `from` is a cursor that starts empty.
     pub fn letter_subjects(&self, from: &[u8]) -> LetterSubjects {
         let Some(catalog) = self.membership.catalog() else {
             return LetterSubjects::default();
@@ -121,8 +121,8 @@ impl Coordinator {
         Some(self.context.known_peers.cluster).filter(|it| is_established && *it != 0)
     }
 
-    /// The numbers of the cluster's streams or, if `are_deleted`, of the deleted streams of which
-    /// some server still has files. Returns `None` unless this server is the meta leader.
+    /// The numbers of the cluster's streams or, if `deleted`, of the deleted streams of which some
+    /// server still has files. Returns `None` unless this server is the meta leader.
     pub fn stream_numbers(&self, are_deleted: bool) -> Option<Vec<u64>> {
         let all = self
             .membership
@@ -134,8 +134,8 @@ impl Coordinator {
         Some(wanted.map(|it| it.number).collect())
     }
 
-    /// The cluster's streams, plus the local streams that await adoption. Returns `None` if the
-    /// catalog is still at revision `known`, or if this server has no catalog.
+    /// The cluster's streams, plus the local streams that await adoption into the cluster. Returns
+    /// `None` if the catalog is still at `known_revision`, or if this server has no catalog.
     pub fn catalog_for_archive(&self, known: Option<u64>) -> Option<Catalog> {
         let catalog = self.membership.catalog()?;
         let revision = Some(catalog.log.applied().index).filter(|it| Some(*it) != known)?;

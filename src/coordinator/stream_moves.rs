@@ -1,8 +1,9 @@
 //! Coordinates moving streams between the shards of this server. *Control path.*
 //!
-//! A host requests a move, and receives [`HostCommand::Move`]. From the time that command is sent
-//! until a host reports where the stream is, all further commands about the account's streams are
-//! held here. The coordinator thus does for its hosts what the front does on a standalone server.
+//! A host (the part that runs an account's streams on one shard) requests a move, and receives
+//! [`HostCommand::Move`]. From the time that command is sent until a host reports where the stream
+//! is, all further commands about the account's streams are held here. The coordinator thus does
+//! for its hosts what the account's frontend does on a standalone server.
 //!
 //! Invariants
 //! - Only one stream per account moves at a time, and other accounts do not wait for it.
@@ -26,7 +27,8 @@ pub(super) struct StreamMoves {
     wanted: BTreeSet<u64>,
 }
 
-/// Maximum number of queued moves. The hosts soon give up on any further ones.
+/// Maximum number of queued moves. Further requests are dropped, and their hosts soon give up on
+/// them.
 const WANTED_MAX: usize = 256;
 
 impl StreamMoves {
@@ -55,8 +57,8 @@ impl StreamMoves {
             };
             match command {
                 _ if !self.moving.contains(&account) => break (account, shard, command),
-                // The moving stream would be counted twice. All hosts get a new tally after the
-                // move.
+                // Drop the update, because the moving stream would be counted twice. All hosts get
+                // new usage totals after the move.
                 HostCommand::Elsewhere(_) => {}
                 _ if stream_of(&command).is_none() => break (account, shard, command),
                 _ => (self.held.entry(account).or_default()).push_back((shard, command)),

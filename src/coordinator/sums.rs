@@ -1,7 +1,7 @@
 //! Running usage totals per account and per server. *Control path.*
 //!
-//! Invariant: the totals equal the sum of the parts recorded for the streams. Updating one stream
-//! therefore costs the same, however many others there are.
+//! Invariant: the totals equal the sum of the contributions recorded for the streams. Updating one
+//! stream therefore costs the same, however many others there are.
 
 use super::outbox::HostId;
 use std::collections::{BTreeMap, VecDeque};
@@ -23,12 +23,14 @@ pub(super) struct Sums {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Part {
     pub(super) account: String,
-    /// The stream's indexes in [`BytesByTier`].
+    /// The stream's indexes in [`BytesByTier`]: its tier (the number of replicas) and its storage
+    /// type.
     pub(super) place: (usize, usize),
     pub(super) sum: Sum,
     /// The number of consumers that count in each tier below the stream's, starting with R1.
     pub(super) in_lower_tiers: [u32; 4],
-    /// The local host that leads the stream.
+    /// The host (an account's JetStream on one shard) that leads the stream, if this server leads
+    /// it.
     pub(super) host: Option<HostId>,
     /// The stream's desired servers.
     pub(super) servers: Vec<Peer>,
@@ -46,7 +48,7 @@ pub(super) struct Sum {
 
 #[derive(Debug, Default)]
 pub(super) struct AccountSums {
-    /// Indexed like [`BytesByTier`].
+    /// Indexed like [`BytesByTier`]: by number of replicas, then by storage type.
     pub(super) all: [[Sum; 2]; 6],
     /// The bytes of the streams that each local host leads.
     led: BTreeMap<HostId, [[i128; 2]; 6]>,
@@ -72,7 +74,7 @@ impl Sums {
         self.parts.keys().copied()
     }
 
-    /// Replaces a stream's part. Returns the account whose totals have changed.
+    /// Replaces a stream's contribution. Returns the account whose totals have changed.
     pub(super) fn set(&mut self, number: u64, new: Option<Part>) -> Option<String> {
         let old = self.parts.insert(number, new.clone()).flatten();
         if old == new {
@@ -152,6 +154,7 @@ impl AccountSums {
     }
 }
 
+/// Converts a total, which is never negative, to `u64`, saturating on overflow.
 pub(super) fn clamped(sum: i128) -> u64 {
     u64::try_from(sum).unwrap_or(u64::MAX)
 }

@@ -1,8 +1,9 @@
 //! Tracks the bytes and consumers of the cluster's streams, and which server leads each. *Control
 //! path.*
 //!
-//! Leaders report usage in their heartbeats. An account can therefore exceed its limits by as much
-//! as other hosts store in half a second.
+//! A *host* runs one account's streams on one shard. Leaders report usage in their servers'
+//! heartbeats. An account can therefore exceed its limits by as much as other hosts store in half a
+//! second.
 //!
 //! Invariant: a heartbeat only contains the usage of streams that local hosts lead.
 
@@ -26,9 +27,9 @@ pub(super) struct Usage {
     streams: BTreeMap<u64, (StreamUsage, Peer)>,
     /// The streams that local hosts lead, and whether each is replicated.
     led: BTreeMap<u64, (HostId, bool)>,
-    /// The streams in `led` whose usage has not been sent in a heartbeat yet.
+    /// The streams in `led_locally` whose usage has not been sent in a heartbeat yet.
     unreported: BTreeSet<u64>,
-    /// A server has come up, so the next heartbeats must include all streams in `led`.
+    /// A server has come up, so the next heartbeats must include all streams in `led_locally`.
     must_report_all: bool,
     /// Each account's hosts, with the totals last sent to them. `None` if a host has since changed
     /// its own copy.
@@ -137,8 +138,8 @@ impl Usage {
             .insert(figures.number, (host, is_replicated))
             .is_none();
         if is_new {
-            // The host has subtracted the stream from its tally of other hosts, using its own
-            // numbers.
+            // The host has subtracted the stream from its copy of the other hosts' totals, using
+            // its own numbers. So the totals must be sent again.
             let hosts = stream.and_then(|stream| self.hosts.get_mut(&stream.account));
             if let Some(told) = hosts.and_then(|hosts| hosts.get_mut(&host)) {
                 *told = None;
@@ -160,7 +161,8 @@ impl Usage {
         is_new
     }
 
-    /// Handles a completed move. The account's hosts received no updates during it.
+    /// Handles a stream's completed move between shards. The account's hosts received no updates
+    /// during the move.
     pub(super) fn handle_move(
         &mut self,
         number: u64,
@@ -194,7 +196,8 @@ impl Usage {
         has_been_current: bool,
     ) {
         for figures in all {
-            // A leader's last heartbeat may arrive after its successor's first.
+            // A leader's last heartbeat may arrive after its successor's first, so ignore a report
+            // from an earlier leader of the same group.
             let is_later = |(known, _): &(StreamUsage, Peer)| {
                 known.lead.0 == figures.lead.0 && known.lead.1 > figures.lead.1
             };
@@ -210,13 +213,13 @@ impl Usage {
         }
     }
 
-    /// Records the usage from a stream's response to a survey.
+    /// Records the usage from a stream's response to a stats query.
     pub(super) fn handle_surveyed(&mut self, figures: StreamUsage) {
         self.streams.entry(figures.number).or_default().0 = figures;
         self.uncounted.insert(figures.number);
     }
 
-    /// As of the last [`Usage::recount`].
+    /// An account's totals, as of the last [`Usage::recount`].
     pub(super) fn sums_of(&self, account: &str) -> Option<&AccountSums> {
         self.sums.of(account)
     }
@@ -235,7 +238,8 @@ impl Usage {
             };
             self.changed.extend(account);
         }
-        // The catalog has been replaced by a different one.
+        // A different number of streams means that the catalog has been replaced, so recount
+        // everything.
         if catalog.changed.is_empty() && self.sums.numbers().len() != catalog.streams.len() {
             self.uncounted
                 .extend(self.sums.numbers().chain(catalog.streams.keys().copied()));

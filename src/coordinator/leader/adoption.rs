@@ -1,4 +1,5 @@
-//! Adopts streams into the catalog that servers created while they were standalone. *Control path.*
+//! Adopts the streams that servers created while they were standalone into the catalog (the meta
+//! group's state). *Control path.*
 //!
 //! Invariant: an adopted stream never takes a number, name or subject that is already in the
 //! catalog.
@@ -89,7 +90,8 @@ pub(super) fn handle_offer(
         .any(|(_, number)| number == stream.number);
     let is_first = offers.is_empty();
     offers.add(from, &stream, round.context.time.now);
-    // Two offers in one round could conflict. The later one will be repeated.
+    // Offers from two servers in one round (one batch of catalog changes) could conflict, so adopt
+    // only one server's. The other server will repeat its offer.
     let is_taken =
         drafted.all(|it| it.wanted == [from]) && (is_ordered || offers.take(from, &stream));
     if is_taken {

@@ -1,7 +1,7 @@
 //! Holds decided requests whose responses must wait for their streams. *Control path.*
 //!
-//! Invariant: each request waits for a revision, a removal or an adoption, and only for a limited
-//! time.
+//! Invariant: each request waits for a revision (a new version of the stream's configuration), a
+//! removal or an adoption, and only for a limited time.
 
 use super::outcome::Outcome;
 use crate::catalog::Catalog;
@@ -87,8 +87,9 @@ impl AwaitedAnswers {
                 let is_open = |it: &Assignment| {
                     it.phase == Phase::Creating || it.previous.is_some() && it.revision == *revision
                 };
-                // A new group cannot help a stream that has lost most of its voters, so return the
-                // error before the client times out.
+                // A stream that has lost most of its voters cannot confirm the revision, not even
+                // in a new Raft group. Shorten the deadline, so that the client gets the error
+                // before it times out.
                 let is_stuck = |it: &Assignment| {
                     let down = it
                         .voters
@@ -122,8 +123,8 @@ impl AwaitedAnswers {
                 one.outcome = if streams.contains_key(number) {
                     Outcome::Answer(payload.clone())
                 } else if records.any(|it| it.declined.contains(number)) {
-                    // The name was free, and no stream was created in between, so the subjects must
-                    // overlap.
+                    // The stream was declined again. Its name was free, and no stream was created
+                    // in between, so the subjects must overlap.
                     Outcome::Refuse(errors::STREAM_SUBJECT_OVERLAP)
                 } else {
                     return one.until <= now;

@@ -1,7 +1,7 @@
 //! Builds responses that need stats from many streams: stream lists and account info. *Control
 //! path.*
 //!
-//! Invariant: a gathering keeps at most one response from each stream that it has queried.
+//! Invariant: a `StatsQuery` keeps at most one response from each stream that it has queried.
 
 use super::round::leader_subject;
 use crate::catalog::Catalog;
@@ -23,7 +23,7 @@ use trunkline_jetstream::cluster::{Assignment, Phase, storage_index, subjects};
 
 #[derive(Debug, Default)]
 pub(crate) struct Gatherings {
-    /// Keyed by survey number.
+    /// Keyed by the random number that identifies the query in messages.
     open: BTreeMap<u64, Gathering>,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct Gathering {
     /// `None` for an account info request.
     page: Option<Page>,
     streams: Vec<Arc<Assignment>>,
-    /// Keyed by stream number.
+    /// The responses so far, by stream number. They contain a stream info only for a list request.
     infos: BTreeMap<u64, Option<Value>>,
     awaited: usize,
     until: Option<Now>,
@@ -48,15 +48,15 @@ struct StreamList {
     missing: Vec<String>,
 }
 
-/// Time limits for a gathering. Clients wait 5 s. An account's usage is approximately known even
-/// without any response.
+/// Time limits for a query. Clients wait 5 s. Account info waits less, because the heartbeats
+/// already give an approximate usage.
 const LIST_WITHIN: Duration = Duration::from_secs(2);
 const ACCOUNT_WITHIN: Duration = Duration::from_millis(250);
-/// Maximum number of concurrent gatherings. One account can use half of them.
+/// Maximum number of concurrent queries. One account can use half of them.
 const GATHERINGS_MAX: usize = 512;
 
 impl Gathering {
-    /// Creates a gathering for a page of a list or, if `page` is `None`, for account info.
+    /// Creates a query for a page of a list or, if `page` is `None`, for account info.
     pub(super) fn new(page: Option<Page>, streams: Vec<Arc<Assignment>>) -> Box<Gathering> {
         Box::new(Gathering {
             page,
@@ -65,9 +65,9 @@ impl Gathering {
         })
     }
 
-    /// For an account with many streams, queries only those that the meta leader or the client's
-    /// server knows to have changed most recently. The other streams count with the usage from
-    /// their last heartbeat.
+    /// For an account with many streams, restricts the query to those that changed most recently,
+    /// as known to the meta leader or the client's server. The usage of the other streams is taken
+    /// from the last heartbeats.
     pub(super) fn narrow(&mut self, request: &ClientRequest, catalog: &Catalog, usage: &Usage) {
         if self.page.is_some() || self.streams.len() <= RECENT_MAX {
             return;
@@ -89,7 +89,7 @@ impl Gatherings {
         !is_within_share(own.count() + 1, self.open.len() + 1, GATHERINGS_MAX)
     }
 
-    /// Sends the queries of a gathering to its streams.
+    /// Sends a query to each of its streams.
     pub(super) fn begin(
         &mut self,
         asked: ClientRequest,
@@ -186,7 +186,8 @@ impl Gatherings {
                             None => missing.push(stream.name().to_owned()),
                         }
                     }
-                    // Clients paginate by the number of streams that they have received.
+                    // Clients paginate by the number of streams that they have received, so the
+                    // total must exclude the missing ones.
                     let page = Page {
                         total: page.total - missing.len(),
                         ..page
@@ -208,7 +209,8 @@ impl Gatherings {
     }
 }
 
-/// An untiered limit counts the bytes of every replica, and a tier counts those of only one.
+/// Builds an account's statistics from the usage of its streams. An untiered limit counts the bytes
+/// of every replica, and a tiered limit counts those of only one.
 fn account_stats(asked: &ClientRequest, usage: &Usage, server: &Server) -> Option<AccountStats> {
     let limits = AccountLimits::from_numbers(&asked.limits)?;
     let empty = |limits| Tier {

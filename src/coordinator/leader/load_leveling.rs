@@ -1,4 +1,5 @@
-//! Chooses moves that balance the [levels](super::scale) of a set of servers. *Control path.* Pure.
+//! Chooses moves that balance the [levels](super::scale) of a set of servers. A *level* is a
+//! server's load, scaled by its capacity. *Control path.* Performs no I/O.
 //!
 //! Invariant: a move leaves both of its servers below the previous level of the higher one, and an
 //! item moves at most once. The algorithm therefore terminates.
@@ -56,12 +57,15 @@ pub(super) fn even_out(
         let gap = level(from) - level(to);
         let queue = &mut queues[from];
         let least = gap / (10 * queue.len().max(1) as u64);
+        // An item must be well below the gap, so that its move narrows the gap instead of reversing
+        // it.
         let most = gap.saturating_mul(7) / 10;
         let helps =
             |weight| scales[from].level(weight) >= least && scales[to].level(weight) <= most;
         let moves_now = |item: &Item| helps(item.weight) && try_move(*item, to);
         match queue.iter().position(moves_now) {
             Some(place) => {
+                // Move the skipped items to the back, so that the next search starts after them.
                 queue.rotate_left(place);
                 let item = queue.pop_front().expect("it was found");
                 loads[from] -= item.weight;
@@ -75,7 +79,8 @@ pub(super) fn even_out(
 }
 
 /// Balances the `counts` of items when a few large items prevent balancing the `loads`. Only
-/// servers below their share of the load receive items, so [`even_out`] never moves them back.
+/// servers below their share of the load receive items, so [`even_out`] never moves the items back.
+/// `limits` is `(percent, moves_max)`.
 pub(super) fn spread(
     loads: &mut [u64],
     counts: &mut [u64],

@@ -1,8 +1,9 @@
 //! The meta leader. All of its state ends with its term. *Control path.*
 //!
 //! The leader works in *rounds*. A round starts when all entries are applied, so every decision
-//! sees the committed catalog. A round processes either the servers' status updates, or requests up
-//! to the first one that changes something.
+//! sees the committed catalog (the meta group's state). A round does one of two things. It performs
+//! *upkeep*, which applies the servers' status updates. Or it decides API requests, and stops after
+//! the first request that changes the catalog.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -77,6 +78,7 @@ use upkeep::Upkeep;
 pub(super) struct Leader {
     term: u64,
     since: Time,
+    /// When the term began, on the monotonic clock. `since` is the same moment on the wall clock.
     began: Now,
     pub(super) queue: DecisionQueue,
     pub(super) upkeep: Upkeep,
@@ -84,14 +86,16 @@ pub(super) struct Leader {
     pub(super) rebalancing: Rebalancing,
     awaited: AwaitedAnswers,
     round: Option<Round>,
-    /// Whether the last round was used for requests.
+    /// Whether the next round starts with upkeep. It is cleared after a round in which upkeep made
+    /// changes, so that requests get a turn.
     were_requests_last: bool,
 }
 
 #[derive(Debug)]
 struct Round {
-    /// The index of the round's entry or, if it changes nothing, the number of its read.
+    /// The index of the round's Raft entry, or 0 if the round changes nothing.
     index: u64,
+    /// The id of the Raft read that confirms a round without changes, or 0.
     read: u64,
     outcomes: Vec<(ClientRequest, Outcome)>,
 }
@@ -134,7 +138,8 @@ impl Leader {
     pub(super) fn end(mut self, requests: &mut WaitingRequests, context: &mut Context) {
         let is_read = self.round.as_ref().is_some_and(|round| round.read > 0);
         for (asked, _) in self.round.into_iter().flat_map(|round| round.outcomes) {
-            // The entry may or may not be committed. Only a creation is idempotent.
+            // The entry may or may not be committed. So retry a request only if its round changed
+            // nothing, or if it creates a stream, which is idempotent.
             let call = Call::of(asked.subject.as_bytes());
             if is_read || call.is_some_and(|call| call.kind == Kind::StreamCreate) {
                 requests.hold(asked, context)
@@ -201,6 +206,8 @@ impl Leader {
         let mut draft = CatalogChangeSet::default();
         let mut outcomes = Vec::new();
         let now = context.time.now;
+        // No request is decided until a first catalog entry has reached a majority of the
+        // configured servers.
         let is_established = own.is_established();
         let mut round = RoundContext {
             catalog: &mut own.catalog,

@@ -1,8 +1,9 @@
-//! The meta leader's record of the streams that servers offer for adoption. *Control path.*
+//! The meta leader's record of the streams that servers offer for adoption: streams that are on a
+//! server's disk, but not yet part of the cluster. *Control path.*
 //!
 //! After a migration, several servers have a copy of the same stream, and some copies may be stale.
-//! So nothing is adopted until all expected servers have made their offers, or [`WAIT_MAX`] has
-//! passed. The copy with the highest last sequence then wins.
+//! So nothing is adopted until all expected servers have made their offers, or [`OFFERS_TIMEOUT`]
+//! has passed. The copy with the highest last sequence then wins.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,7 +48,8 @@ impl Offers {
         copies.or_default().insert(from, (last, now));
     }
 
-    /// Ends the wait if possible. `up` lists each live server with the number of streams that it
+    /// Expires old offers, and ends the wait if all `expected` servers have made theirs or the
+    /// timeout has passed. `live_servers` lists each live server with the number of streams that it
     /// offers.
     pub(super) fn review(&mut self, up: &[(Peer, usize)], expected: usize, now: Now) {
         let mut counts = BTreeMap::<Peer, usize>::new();

@@ -7,15 +7,17 @@ use trunkline_api::errors::{self, ApiError};
 use trunkline_api::history::Event;
 use trunkline_jetstream::cluster::messages::ClientRequest;
 
-/// What the meta leader does with a request once its round has completed.
+/// What the meta leader does with a request once its round (a batch of decisions) is committed. A
+/// `Vec<u8>` in a variant is the response payload.
 #[derive(Debug)]
 pub(super) enum Outcome {
     Answer(Vec<u8>),
     Refuse(ApiError),
     /// The stream exists, but currently has no leader.
     AwaitLeader,
-    /// The stream responds once it has confirmed this revision. If the request created the
-    /// revision, includes an event for the stream's history.
+    /// Holds a stream's number and a revision of its configuration. The stream responds once it has
+    /// confirmed that revision. If this request created the revision, the third field is an event
+    /// for the stream's history.
     Show(u64, u64, Option<Box<Event>>),
     /// Respond once all live servers have removed these streams.
     Removal(Vec<u64>, Vec<u8>, Vec<Event>),
@@ -24,7 +26,7 @@ pub(super) enum Outcome {
     Gather(Box<Gathering>),
     /// Transfer leadership to this member, if there is one.
     StepDown(Option<u64>, Vec<u8>),
-    /// The stream's founder responds.
+    /// The stream's founder (the server that creates it) responds.
     LeftToFounder(Box<Event>),
     /// Retry later, because another change to the stream is in progress.
     Later,

@@ -1,8 +1,9 @@
-//! Chooses the servers for a stream. *Control path.* Pure.
+//! Chooses the servers for a stream. *Control path.* Performs no I/O.
 //!
 //! Creation, scaling and evacuation use the same rule. Among the eligible servers, it prefers those
 //! that would be least full with the stream, and then those with the fewest streams relative to
-//! their capacity. Rebalancing balances the same [levels](super::scale).
+//! their capacity. Rebalancing balances the same [levels](super::scale), which are loads scaled by
+//! capacity.
 //!
 //! Invariant: the chosen servers are all in one cluster.
 
@@ -27,7 +28,7 @@ pub(super) struct Candidate<'a> {
     /// How much of `capacity` is in use. Each stream counts with the larger of its size and its
     /// reservation.
     pub(super) claimed: [u64; 2],
-    /// Its disk is stalled, so a stream founded on it would have to wait.
+    /// Its disk is stalled, so a stream created on it would have to wait.
     pub(super) is_stalled: bool,
 }
 
@@ -77,7 +78,8 @@ pub(super) fn unmet_tags<'t>(
 impl<'a> PlacementRules<'a> {
     /// The prefix of the tags in which the stream's servers must differ.
     fn unique_prefix(&self, config: &StreamConfig) -> Option<&'a str> {
-        // A placement that names such a tag explicitly asks for the servers that share it.
+        // If the stream's placement names a tag with this prefix, all its servers must share that
+        // tag, so the rule cannot apply.
         let mut tags = config.placement.iter().flat_map(|it| &it.tags);
         Some(self.unique_tag).filter(|prefix| {
             !prefix.is_empty() && !tags.any(|tag| tag.to_lowercase().starts_with(prefix))
@@ -119,6 +121,7 @@ impl Candidate<'_> {
     }
 
     fn is_crowded(&self, rules: &PlacementRules<'_>) -> bool {
+        // A limit of 0 means none, and is never in this range.
         (1..=self.load.replicated).contains(&rules.replicated_max)
     }
 
@@ -159,8 +162,8 @@ impl Candidate<'_> {
     }
 }
 
-/// Adds servers to `kept` until there are `count`. If `kept` is empty, the first server is the
-/// preferred leader. Servers outside the chosen cluster are not kept.
+/// Adds servers to `retained` until there are `count`. If `retained` is empty, the first server is
+/// the preferred leader. Servers outside the chosen cluster are not kept.
 ///
 /// # Errors
 /// If too few servers are eligible. The error lists the same reasons as nats-server's.
@@ -216,6 +219,8 @@ fn sort_by_preference(
     let lowest = fills.min().unwrap_or(0);
     let mut scaled: Vec<_> = servers.drain(..).zip(scales).collect();
     scaled.sort_cold_by_key(|(it, scale)| {
+        // The key lists the criteria in order of priority. Smaller values, and `false`, are
+        // preferred.
         let fill = it.fill_percent(config, rules);
         let replicated = if count > 1 { it.load.replicated + 1 } else { 0 };
         (
@@ -280,6 +285,7 @@ fn choose_among<'a>(
     if kept.len() + chosen.len() < count {
         return None;
     }
+    // Put the best leader first. `false` sorts before `true`.
     chosen.sort_cold_by_key(|it| {
         (
             !it.presence.is_up,

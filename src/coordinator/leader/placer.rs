@@ -1,8 +1,8 @@
 //! Chooses a stream's servers for creation, scaling, a move, or the replacement of a peer. *Control
 //! path.*
 //!
-//! This only changes the set of desired servers. The stream's leader does the rest, after the
-//! response is sent.
+//! This only changes the set of desired servers (`Assignment::wanted`). The stream's leader does
+//! the rest, after the response is sent.
 
 use super::placement::{self, Candidate, PlacementRules, unmet_tags};
 use crate::catalog::Catalog;
@@ -25,8 +25,8 @@ pub(super) struct Placer<'a> {
     pub(super) context: &'a Context,
 }
 
-/// Byte counts for a server: its memory store, its file store, its indexes, and its streams and
-/// consumers.
+/// Byte counts for a server: its memory store, its file store, its index memory (`max_index`), and
+/// its memory for streams and consumers (`max_asset_memory`).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PlacementCapacity([u64; 4]);
 
@@ -75,8 +75,8 @@ impl Placer<'_> {
         self.usage.of(stream.number).map_or(0, |(it, _)| it.bytes)
     }
 
-    /// Chooses the servers for a stream of size `bytes` in one of `clusters`: those in `kept`, plus
-    /// as many more as needed.
+    /// Chooses the servers for a stream of size `bytes` in one of `clusters`: those in `retained`,
+    /// plus as many more as needed.
     pub(super) fn place(
         &self,
         config: &StreamConfig,
@@ -94,7 +94,7 @@ impl Placer<'_> {
             .map_err(|error| self.with_absent(error))
     }
 
-    /// Adds one server to `kept`. The new server is up, and not in `excluded`.
+    /// Adds one server to `retained`. The new server is up, and not in `excluded`.
     pub(super) fn place_one(
         &self,
         config: &StreamConfig,
@@ -143,8 +143,8 @@ impl Placer<'_> {
         }
     }
 
-    /// Returns `old` with the servers that it needs for the new `config`, which a client of
-    /// `origin` has sent.
+    /// Returns `old` with the servers that it needs for the new `config`, which a client of the
+    /// server `origin` has sent.
     pub(super) fn replace(
         &self,
         old: &Assignment,
@@ -156,6 +156,8 @@ impl Placer<'_> {
         if is_moved && is_scaled {
             return Err(errors::STREAM_MOVE_AND_SCALE);
         }
+        // `Assignment::origin` holds the servers and configuration from before an unfinished move
+        // or scaling.
         let is_moving = old
             .origin
             .as_ref()
@@ -190,6 +192,7 @@ impl Placer<'_> {
             kept.retain(|peer| !is_moved || suits(peer));
             if kept.len() > usize::try_from(config.num_replicas).unwrap_or(1) {
                 let leader = self.usage.of(old.number).map(|(_, leader)| leader);
+                // Keep live servers first, then the leader, then voters. `false` sorts first.
                 kept.sort_cold_by_key(|peer| {
                     (
                         !self.context.known_peers.is_up(*peer),
@@ -275,6 +278,7 @@ impl Placer<'_> {
             Some(beat) => beat.spare_memory,
             None => self.context.setup.server.capacity.spare_memory(),
         };
+        // Rebalancing fills a store to at most 80%.
         let [in_memory, in_files] = server.capacity.map(|it| it / 5 * 4);
         let mut room = PlacementCapacity([in_memory, in_files, index, assets]);
         let streams = self.catalog.streams.values();
@@ -373,8 +377,9 @@ impl Placer<'_> {
         Ok(new)
     }
 
-    /// Returns the stream without the dismissed server `peer`, with fewer replicas if no other
-    /// server is eligible. Returns `None` if its only replica is on `peer` and cannot be copied.
+    /// Returns the stream without the server `peer`, which an operator has removed or evacuated.
+    /// The stream has fewer replicas if no other server is eligible. With `is_gone`, the replica on
+    /// `peer` is abandoned. Returns `None` if its only replica is on `peer` and cannot be copied.
     pub(super) fn take_off(
         &self,
         stream: &Assignment,

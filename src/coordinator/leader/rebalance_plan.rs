@@ -47,7 +47,8 @@ pub(super) struct ServerLoad {
     pub(super) leaders: u64,
 }
 
-/// Returns whether a stream's replica or leadership was recently moved to the given server.
+/// Takes a stream's number. Returns whether its replica or leadership was recently moved to the
+/// given server.
 pub(super) type IsRecent<'a> = &'a dyn Fn(u64, MoveKind, Peer) -> bool;
 
 /// A server that is further than this from its cluster's mean is *uneven*.
@@ -66,7 +67,8 @@ struct Planning<'a> {
     servers: Vec<Candidate<'a>>,
     streams: Vec<Planned<'a>>,
     held: Vec<ServerLoad>,
-    /// Space that a departing replica frees only counts in the next plan.
+    /// Each server's free capacity. Space that a departing replica frees only counts in the next
+    /// plan.
     room: Vec<PlacementCapacity>,
     is_recent: IsRecent<'a>,
     percent: u64,
@@ -80,7 +82,7 @@ struct Planned<'a> {
 }
 
 impl Plan {
-    /// Servers within `percent` of the mean need no steps.
+    /// Plans the moves for all clusters. Servers within `percent` of the mean need no steps.
     pub(super) fn new(placer: &Placer<'_>, percent: u64, is_recent: IsRecent<'_>) -> Plan {
         let mut clusters: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
         for server in placer.candidates(&[]) {
@@ -94,6 +96,7 @@ impl Plan {
         for servers in clusters.into_values() {
             let mut planning = Planning::new(placer, servers, percent, is_recent);
             let before = planning.held_now();
+            // Balance memory storage (0) and file storage (1) separately.
             planning.move_replicas(0, &mut plan);
             planning.move_replicas(1, &mut plan);
             planning.move_leaders(&mut plan.steps);
@@ -156,7 +159,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// A replica that is being moved counts for its old server.
+    /// The servers' loads before any step. A replica that is being moved counts for its old server.
     fn held_now(&self) -> Vec<ServerLoad> {
         let mut held = self.held.clone();
         for one in &self.streams {
@@ -319,7 +322,8 @@ impl Planned<'_> {
         storage_index(self.stream.config.storage)
     }
 
-    /// A single-replica stream counts only by its bytes, not as a leader.
+    /// The leader's index, if the stream is replicated. A single-replica stream counts only by its
+    /// bytes.
     fn counted_leader(&self) -> Option<usize> {
         self.leader.filter(|_| self.stream.replicas() > 1)
     }

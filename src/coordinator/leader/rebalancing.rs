@@ -34,7 +34,8 @@ pub(crate) struct Rebalancing {
     was_uneven: bool,
     /// When a stream's replica or leadership was moved to a server.
     sent: BTreeMap<(u64, MoveKind, Peer), Now>,
-    /// Leadership transfers that the coordinator has yet to send to the streams' leaders.
+    /// Leadership transfers, as `(from, stream number, to)`, that the coordinator has yet to send
+    /// to the streams' leaders.
     pub(crate) handovers: Vec<(Peer, u64, Peer)>,
 }
 
@@ -69,6 +70,7 @@ pub(super) struct RebalanceAnswer {
     /// The first few streams that are moving or whose size is unknown.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     waiting_for: Vec<ShownStream>,
+    /// Why rebalancing is paused, if it is.
     #[serde(skip_serializing_if = "String::is_empty")]
     paused: String,
     servers: Vec<ShownServer>,
@@ -113,24 +115,25 @@ struct ShownStep {
     bytes: u64,
 }
 
-/// A run starts automatically when a server is uneven, and continues until all are within this
-/// percentage of the mean.
+/// A run starts automatically when a server is more than `UNEVEN_PERCENT` from the mean, and
+/// continues until all servers are within this percentage of the mean.
 const END_PERCENT: u64 = 5;
 const MOVING_MAX: usize = 4;
 const WAITING_SHOWN_MAX: usize = 16;
 /// A run waits for a move for this many peer timeouts, plus the time to copy it at
-/// `SLOW_BYTES_A_SECOND`.
+/// `MIN_BYTES_PER_SECOND`.
 const MOVE_TIMEOUTS: u32 = 15;
 const SLOW_BYTES_A_SECOND: u64 = 1 << 20;
 const RESTS_FOR: Duration = Duration::from_secs(3600);
-/// Number of leadership transfers between pauses. `HANDOVER_REST` is that pause, and `PLAN_REST` is
-/// the pause before a run's next plan.
+/// Number of leadership transfers per batch. `TRANSFER_BATCH_DELAY` is the delay between batches,
+/// and `REPLAN_DELAY` is the delay before a run's next plan.
 const HANDOVERS_AT_ONCE: usize = 8;
 const HANDOVER_REST: Duration = Duration::from_millis(200);
 const PLAN_REST: Duration = Duration::from_secs(1);
 
 impl Rebalancing {
-    /// Adds the steps that are due to an otherwise empty round.
+    /// Adds the steps that are due to a round (the meta leader's next batch of changes) that is
+    /// otherwise empty.
     pub(super) fn draft(&mut self, round: &mut RoundContext<'_>, draft: &mut CatalogChangeSet) {
         let setup = &round.context.setup;
         let now = round.context.time.now;
@@ -151,6 +154,7 @@ impl Rebalancing {
         } else {
             self.sent.retain(|_, at| now.since(*at) < RESTS_FOR);
             let is_uneven = !self.plan(round, UNEVEN_PERCENT).steps.is_empty();
+            // Start a run only after two consecutive checks have found the servers uneven.
             if std::mem::replace(&mut self.was_uneven, is_uneven) && is_uneven {
                 self.begin(false, round)
             } else {

@@ -1,4 +1,5 @@
-//! Stores the consumer definitions from stream leaders in the catalog. *Control path.*
+//! Stores the consumer definitions that stream leaders send in the catalog (the meta group's
+//! state). *Control path.*
 //!
 //! Invariant: `bytes` is the total size of the pending messages.
 
@@ -21,7 +22,8 @@ pub(crate) struct Redefinitions {
 const WAITING_BYTES_MAX: usize = 4 << 20;
 /// Once the catalog's states reach this size, no more definitions are accepted.
 const CATALOG_BYTES_MAX: u64 = 256 << 20;
-/// Maximum number of definitions of deleted streams that one round removes.
+/// Maximum number of definitions of deleted streams that one round (a batch of catalog changes)
+/// removes.
 const REMOVALS_A_ROUND: usize = 1024;
 
 impl Redefinitions {
@@ -56,6 +58,8 @@ impl Redefinitions {
             for (name, new) in redefined.consumers {
                 let old = definitions::get(log, number, &name);
                 let new = new.map(|it| it.0);
+                // A full catalog still accepts removals, and definitions that do not grow. `None`
+                // is less than any length.
                 if is_full && new.as_ref().map(Vec::len) > old.map(<[u8]>::len) {
                     has_refused = true;
                 } else if new.as_deref() != old {

@@ -1,10 +1,11 @@
 //! Decides whether to restart a stream's group that cannot elect a leader, and from which replica.
-//! *Control path.* Pure.
+//! *Control path.* Performs no I/O.
 //!
 //! A restart takes two steps, each of which requires [`is_vote_won`]. The replicas' statuses lead
-//! to [`Verdict::Close`], which is committed to the catalog. A replica that has seen that entry
-//! never acts in the old group again, so its next status is a promise. Only promises lead to
-//! [`Verdict::Found`].
+//! to [`Verdict::CloseGroup`], which is committed to the catalog. A replica that has seen that
+//! entry never acts in the old group again, so its next status is a promise. Only promises lead to
+//! [`Verdict::FoundGroup`], in which one replica, the *founder*, starts a new Raft group from its
+//! data.
 //!
 //! | the responding replicas | result |
 //! |---|---|
@@ -122,7 +123,8 @@ impl RestartSituation<'_> {
         self.restart(founder, newest, loss)
     }
 
-    /// The absent voters whose logs, together with the present ones, would rule out a loss.
+    /// The *witnesses*: the absent voters whose logs, together with the present ones, would rule
+    /// out a loss.
     pub(super) fn witnesses(&self) -> Option<Witnesses> {
         let (newest, (_, best)) = self.newest().zip(self.best())?;
         let absent = self.absent_voters(newest);
@@ -145,7 +147,7 @@ impl RestartSituation<'_> {
         (self.heard.values()).max_by_key(|it| (it.applied > 0, it.group, last(it), it.rank()))
     }
 
-    /// The servers that may be running a member and have not responded.
+    /// The servers that may be running a Raft member of the stream, and have not sent a status.
     fn silent_servers(&self) -> impl Iterator<Item = Peer> {
         let active = self.stream.active.iter().copied();
         active.filter(|it| !self.heard.contains_key(it) && !self.stream.given_up.contains(it))
@@ -192,9 +194,9 @@ impl RestartSituation<'_> {
         absent
     }
 
-    /// Whether `best` has every committed entry. Each such entry is on a majority, so the newest
-    /// log has it if fewer than a majority of the logs are unknown. The members in `assumed` count
-    /// as known.
+    /// Whether `best_replica` has every committed entry. Each such entry is on a majority, so the
+    /// newest log has it if fewer than a majority of the logs are unknown. A log is known if its
+    /// status passes `is_trusted`. The members in `assumed` also count as known.
     fn has_all(
         &self,
         newest: &ReplicaStatus,
@@ -228,7 +230,7 @@ impl RestartSituation<'_> {
         was_alone || is_unused || self.has_all(newest, best, |it| !it.is_suspect, &[])
     }
 
-    /// Returns `Close` first, and `Found` only once the statuses are promises.
+    /// Returns `CloseGroup` first, and `FoundGroup` only once the statuses are promises.
     fn restart(&self, founder: Peer, newest: &ReplicaStatus, loss: Option<LostEnd>) -> Verdict {
         let stream = self.stream;
         let is_running = |it: &&ReplicaStatus| {
@@ -252,7 +254,8 @@ impl RestartSituation<'_> {
         }
     }
 
-    /// What the members are waiting for, if they can elect a leader themselves.
+    /// Returns what the members are waiting for, or `None` if they cannot elect a leader
+    /// themselves.
     fn wait_for_election(
         &self,
         newest: &ReplicaStatus,
@@ -269,7 +272,8 @@ impl RestartSituation<'_> {
         if members.filter(|it| !it.is_suspect && !it.is_torn).count() >= needed {
             return Some(Wait::Election);
         }
-        // Suspect members cannot compare their logs with a stale replica's.
+        // Suspect members (those whose logs may have lost entries) cannot compare their logs with a
+        // stale replica's.
         let has_stale_data = all.into_iter().any(|it| !it.is_whole && it.applied > 0);
         (!has_stale_data).then(|| match absent {
             [] => Wait::Election,

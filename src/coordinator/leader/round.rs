@@ -1,4 +1,5 @@
-//! The meta leader's view of the cluster while it prepares a round. *Control path.*
+//! The meta leader's view of the cluster while it prepares a round: a batch of changes to the
+//! catalog (the meta group's state) that are committed together. *Control path.*
 //!
 //! Invariant: all catalog entries are applied, so a round sees the committed state.
 
@@ -25,8 +26,8 @@ pub(crate) struct ClusterView<'a> {
 }
 
 pub(super) struct RoundContext<'a> {
-    /// A round changes the catalog only through a draft. The reference is mutable because checking
-    /// subjects claims them temporarily.
+    /// A round changes the catalog only through a `CatalogChangeSet`. The reference is mutable
+    /// because checking subjects claims them temporarily.
     pub(super) catalog: &'a mut Catalog,
     pub(super) group: &'a Group,
     pub(super) view: ClusterView<'a>,
@@ -37,8 +38,8 @@ pub(super) struct RoundContext<'a> {
 
 /// Maximum number of streams that one round changes.
 pub(super) const CHANGES_A_ROUND: usize = 256;
-/// A group restarts without a server once that server has been silent for this long. The server
-/// then needs a new snapshot.
+/// A stream's Raft group restarts without a server once that server has been silent for this long.
+/// The server then needs a new snapshot.
 const RETURN_WITHIN: Duration = Duration::from_secs(3);
 
 /// Returns the subject of a stream's leader, if it has one that is serving requests.
@@ -65,7 +66,7 @@ impl RoundContext<'_> {
         self.view.founding.quorum(self.view.detector, self.context)
     }
 
-    /// A stream, including the changes drafted so far in this round.
+    /// A stream, including the changes made so far in this round.
     pub(super) fn drafted<'a>(
         &'a self,
         number: u64,
@@ -92,7 +93,8 @@ impl RoundContext<'_> {
         (1..stream.active.len()).contains(&up.count())
     }
 
-    /// Whether no server of an earlier release is a member or can become one.
+    /// Whether an account's MQTT sessions may be spread over several streams. That requires that no
+    /// server of an earlier release is a member or can become one.
     pub(super) fn can_spread_sessions(&self) -> bool {
         let known = &self.context.known_peers;
         let can = |peer: Peer| {

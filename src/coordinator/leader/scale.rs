@@ -1,7 +1,7 @@
-//! Makes the loads of servers with different capacities comparable. Pure.
+//! Makes the loads of servers with different capacities comparable. Performs no I/O.
 //!
-//! Placement and rebalancing both compare *levels*: a server's load, scaled to what it would be on
-//! the largest server if that were equally full.
+//! Placement and rebalancing both compare *levels*: a server's load, multiplied by the ratio of the
+//! largest capacity to its own. Equally full servers therefore have equal levels.
 
 /// The capacity of the largest server divided by this server's, in fixed point with [`ONE`] as 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

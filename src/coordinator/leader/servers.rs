@@ -1,19 +1,21 @@
-//! Updates the catalog as servers join and leave. *Control path.*
+//! Updates the catalog (the meta group's state) as servers join and leave. *Control path.*
 
 use super::round::{CHANGES_A_ROUND, RoundContext};
 use crate::catalog::{CatalogChangeSet, ServerRecord};
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 
-/// One round places up to this many streams of at most `SMALL_BYTES`, or a single larger stream.
+/// One round (a batch of catalog changes) places up to this many streams of at most
+/// `SMALL_STREAM_BYTES`, or a single larger stream.
 const SMALL_PLACEMENTS_MAX: usize = 16;
 const SMALL_BYTES: u64 = 64 << 10;
 
-/// Drafts the records of servers that have joined, returned, or changed their cluster.
+/// Adds to `changes` the records of servers that have joined, returned, or changed their cluster.
 pub(super) fn admit(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
     let records = &round.catalog.servers;
     let group = round.group;
     let now = round.context.time.now;
+    // Founders start at index 1, so a higher index shows that a member has received an entry.
     let has_entries =
         |id: u64| id == group.identity().member || group.progress(id, now).matched > 1;
     let founders = group
@@ -30,7 +32,8 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
         .iter()
         .filter(|(_, server)| server.is_up)
     {
-        // A dismissed server is readmitted after its next restart.
+        // A dismissed server (one that an operator has removed or evacuated) is readmitted after
+        // its next restart.
         let is_back =
             |record: &ServerRecord| record.dismissed.is_some_and(|boot| boot != server.boot);
         if records.get(peer).is_none_or(is_back) {
@@ -55,8 +58,8 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
             draft.servers.insert(*peer, record);
         }
     }
-    // A founder whose heartbeats have not arrived yet must not be removed from the group as
-    // unknown.
+    // In the first round, give every founding member of the meta group a record, even if its
+    // heartbeats have not arrived yet. Otherwise it would be removed from the group as unknown.
     if records.is_empty() {
         for member in &group.members().0 {
             let name = round
@@ -130,7 +133,8 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut CatalogChange
         } else if stream.phase == Phase::Ready {
             new = placer.keep_running_replicas(stream);
         }
-        // The server loads include a placement only once it is committed.
+        // The server loads include a placement only once it is committed, so limit the placements
+        // in one round.
         has_placed |= new.as_ref().is_some_and(|it| it.wanted != stream.wanted)
             && (draft.streams.len() >= SMALL_PLACEMENTS_MAX
                 || placer.bytes_of(stream) > SMALL_BYTES);

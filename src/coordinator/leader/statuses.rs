@@ -1,7 +1,8 @@
-//! Collects the statuses of leaderless replicas, and restarts their groups. *Control path.*
+//! Collects the statuses of leaderless replicas, and restarts their Raft groups from one replica,
+//! the *founder*. *Control path.*
 //!
 //! Invariant: a stream has an entry only while it has a status, and a status is valid only for the
-//! revision and group that its replica knew.
+//! revision and group that its replica knew when sending it.
 
 use super::restart::{RestartSituation, Verdict, Wait};
 use super::round::RoundContext;
@@ -34,7 +35,7 @@ struct Leaderless {
     wait: Option<(Wait, Now)>,
     /// Since when the stream has been waiting for any absent replicas.
     absent_since: Option<Now>,
-    /// The wait as it was logged.
+    /// The report on the wait, once it has lasted long enough to be logged.
     told: Option<WaitReport>,
 }
 
@@ -114,7 +115,8 @@ impl ReplicaStatuses {
             continues_without_majority: known_peers.continues_without_majority,
         };
         let verdict = situation.judge();
-        // Witnesses cannot withdraw a second loss.
+        // Witnesses are the absent voters whose logs could later rule out the loss. If the stream
+        // already has a loss, they cannot rule out both, so none are recorded.
         let witnesses = situation.witnesses().filter(|_| stream.loss.is_none());
         let lists_losses = |peer| {
             known_peers

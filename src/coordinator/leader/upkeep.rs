@@ -24,7 +24,8 @@ pub(crate) struct Upkeep {
     pub(super) offers: Offers,
     pub(super) statuses: ReplicaStatuses,
     pub(crate) redefinitions: Redefinitions,
-    /// For each stream that is waiting for its founder, when the wait was first observed.
+    /// For each stream that is waiting for its founder (the server that creates the stream, or its
+    /// new Raft group), when the wait was first observed.
     creating: BTreeMap<u64, Now>,
     /// Servers have joined, left or changed, so any stream may need repair.
     must_review: bool,
@@ -62,7 +63,8 @@ impl Upkeep {
         self.must_review = true;
     }
 
-    /// Adds the changes that are due to a round.
+    /// Adds the changes that are due to a round, which is the meta leader's next batch of catalog
+    /// changes.
     pub(super) fn draft(
         &mut self,
         awaited: &mut AwaitedAnswers,
@@ -180,7 +182,8 @@ impl Upkeep {
                 .filter(|server| server.is_up);
             let has_restarted = server.is_some_and(|server| server.boot != boot);
             let since = self.creating.entry(stream.number).or_insert(now);
-            // The founder of a later group may take a long time, so only its absence counts.
+            // Founding a new group for an existing stream may take a long time, so count only the
+            // time during which the founder is down.
             if stream.phase != Phase::Creating && server.is_some() {
                 *since = now;
             }

@@ -1,9 +1,10 @@
-//! One server's state in the vote that replaces the meta group. Pure, and checked exhaustively in
-//! `ballot_model`.
+//! One server's state in the vote that replaces the meta group. It performs no I/O, and is checked
+//! exhaustively in `ballot_model`.
 //!
 //! A *candidate* opens a ballot, and announces it in its heartbeats. A server with an older catalog
-//! responds with a [`Promise`] in its own heartbeats. A promise never times out: only a later
-//! heartbeat from the candidate can show that the ballot was closed without being won.
+//! (the meta group's state) responds with a [`Promise`] in its own heartbeats. A promise never
+//! times out: only a later heartbeat from the candidate can show that the ballot was closed without
+//! being won.
 //!
 //! Invariant: a server is never both a candidate and bound by a promise.
 
@@ -70,6 +71,7 @@ impl Voter {
     /// Makes a promise to `other`, if this server is free and `other` is a better candidate.
     pub(super) fn promise_to(&mut self, other: &Voter) {
         let is_free = self.ballot.stage == Stage::Closed && self.ballot.promise.is_none();
+        // The newer catalog wins, and the peer id breaks a tie.
         let is_better = (other.position, other.peer) > (self.position, self.peer);
         if is_free && is_better && other.ballot.stage == Stage::Open {
             self.ballot.promise = Some(other.as_promise());
@@ -83,9 +85,12 @@ impl Voter {
             let is_over = if other.boot == promise.boot {
                 number > promise.number || number == promise.number && stage == Stage::Closed
             } else {
-                // A candidate that has lost its store cannot know whether it had won.
+                // The candidate has restarted, which closes its ballot. But if it has lost its
+                // store, it cannot know whether it had won, so the promise stays.
                 other.position >= promise.position
             };
+            // A different group number also shows that the candidate has won, and has started the
+            // new group.
             let has_won = stage == Stage::Won || other.position.0 != promise.position.0;
             other.peer == promise.candidate && is_over && !has_won
         });

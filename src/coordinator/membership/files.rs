@@ -1,5 +1,5 @@
-//! Opens the catalog and its member at startup, and schedules the writes of its log. *Control
-//! path.*
+//! Opens the catalog (the meta group's replicated state) and this server's Raft member at startup,
+//! and schedules the writes of its log. *Control path.*
 //!
 //! Invariant: a replica is opened only if its log is intact and consistent with its Raft log.
 //! Otherwise both stay untouched until the server can fetch the catalog again.
@@ -25,7 +25,8 @@ pub(super) struct OpenedCatalog {
     pub(super) replica: Option<CatalogReplica>,
     /// The cluster id of a damaged replica, or 0 if it is unknown.
     pub(super) former_cluster: u64,
-    /// The number of a group that a rescue has persisted but not yet started.
+    /// The number of a group that a rescue (a restart of the meta group without its majority) has
+    /// persisted but not yet started.
     pub(super) rescued_group: Option<u64>,
     pub(super) stale: Option<StaleCatalog>,
 }
@@ -58,8 +59,8 @@ impl StaleCatalog {
         &self.members
     }
 
-    /// Without its Raft log, a server counts as empty, because its operator may still restore that
-    /// log.
+    /// Whether the Raft log was found. Without it, the server counts as empty rather than damaged,
+    /// because its operator may still restore that log.
     pub(super) fn has_raft_log(&self) -> bool {
         self.saved.is_some()
     }
@@ -99,6 +100,7 @@ impl StaleCatalog {
                     cluster: (saved.map(|it| it.identity.cluster).or(cluster))
                         .unwrap_or_else(|| rng.next_u64() | 1),
                     group: mark.group,
+                    // Ids are never 0.
                     member: rng.next_u64() | 1,
                 };
                 Group::new(identity, me, Members::default(), raft_log, rng.next_u64())
@@ -170,7 +172,7 @@ pub(super) fn open(
                 ..OpenedCatalog::default()
             };
         }
-        // A young catalog's files may still be empty, while its Raft log has everything.
+        // A newly founded catalog's files may still be empty, while its Raft log has everything.
         mark = mark.or_else(|| empty.filter(|_| saved.has_holes()));
         unusable = Some(Box::new(saved));
     }
@@ -226,7 +228,8 @@ impl WriteTimers {
         retry_at: Now::NEVER,
     };
 
-    /// `now` is [`Now::NEVER`] during shutdown.
+    /// Submits the catalog's pending file operations and WAL updates. `now` is [`Now::NEVER`]
+    /// during shutdown.
     pub(super) fn submit_file_ops(
         &mut self,
         own: &mut CatalogReplica,

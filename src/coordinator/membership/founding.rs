@@ -3,11 +3,12 @@
 //!
 //! Each such server offers to found a cluster with all others whose heartbeats it receives. They
 //! found it once they agree, are waiting for no other server, and form a quorum. They wait because
-//! a majority with empty stores cannot know whether an absent server has a catalog or streams.
+//! a majority with empty stores cannot know whether an absent server has streams or a catalog (the
+//! meta group's state).
 //!
 //! Invariants
 //! - A server does not agree to found a cluster while a known server is absent, unless an operator
-//!   says so or warnings have been logged for [`ABSENCE_MAX`].
+//!   says so or warnings have been logged for [`ABSENCE_TIMEOUT`].
 //! - A member id is never 0, which in a heartbeat means that there is no offer.
 //! - A server is a voter in any cluster that it founds.
 
@@ -72,7 +73,8 @@ impl Founding {
         (self.member, self.proposal.0)
     }
 
-    /// Describes the absent servers, unless they may just be starting slightly later.
+    /// Describes the absent servers. Returns `None` until the first warning, because they may just
+    /// be starting slightly later.
     pub(crate) fn awaited(&self) -> Option<&str> {
         let waiting = self.waiting.as_ref().filter(|_| self.warned_at.is_some());
         waiting.map(|(_, absent)| absent.as_str())
@@ -96,7 +98,8 @@ impl Founding {
         std::mem::replace(&mut self.member, rng.next_u64() | 1)
     }
 
-    /// Starts a run. Clears `waiting`, which the run sets again if it still applies.
+    /// Starts a run of the coordinator, and updates the gateway link times. Clears `waiting`, which
+    /// the run sets again if it still applies.
     pub(super) fn begin_run(
         &mut self,
         is_established: bool,
@@ -126,6 +129,7 @@ impl Founding {
     ) -> Option<(u64, Members)> {
         let now = context.time.now;
         let member = self.member;
+        // Another server may already have founded the cluster, with this server as a founder.
         let invited = detector
             .up()
             .find(|(_, beat)| beat.founders.is_voter(member));
@@ -144,6 +148,8 @@ impl Founding {
         let mut bytes = Vec::new();
         all.iter()
             .for_each(|(peer, id)| bytes.numbers(&[peer.0, *id]));
+        // The hash is never 0, which means that there is no proposal. It also becomes the cluster's
+        // id.
         let hash = fnv_1a_64(&bytes) | 1;
         let is_agreed = free().all(|(_, beat)| beat.offer.1 == hash);
         let peers: Vec<Peer> = all.iter().map(|(peer, _)| *peer).collect();

@@ -29,7 +29,7 @@ impl LeaderWatch {
         }
     }
 
-    /// Restarts the timer for a new replica.
+    /// Restarts the timer, because this server has a new replica of the meta group.
     pub(super) fn restart(&mut self, now: Now) {
         self.leaderless_since = now;
     }
@@ -43,7 +43,8 @@ impl LeaderWatch {
         self.is_leaderless_for(TELL_AFTER, now)
     }
 
-    /// Returns whether the group has a new leader.
+    /// Records the group's current leader, and logs a change. Returns whether the group has a new
+    /// leader.
     pub(super) fn observe(&mut self, group: &Group, context: &mut Context) -> bool {
         let leader = group.leader();
         let now = context.time.now;

@@ -2,8 +2,8 @@
 //! path.*
 //!
 //! As for streams (`leader/restart.rs`), a majority of the group's servers must be running. Servers
-//! with a damaged catalog always count. Servers without a catalog count only with
-//! `on_lost_majority: continue`. The timers here only start the vote.
+//! with a damaged catalog (the meta group's state) always count. Servers without a catalog count
+//! only with `on_lost_majority: continue`. The timers here only start the vote.
 
 use crate::context::Context;
 use crate::detector::FailureDetector;
@@ -18,7 +18,7 @@ pub(super) struct OwnCatalog<'a> {
     pub(super) members: &'a Members,
     /// The membership as of its last entry, which may be committed without its knowledge.
     pub(super) last_members: Option<&'a Members>,
-    /// The same position as in a heartbeat.
+    /// The meta group's number, and the term and index of the last entry.
     pub(super) position: (u64, u64, u64),
     /// The member id under which it votes, or 0.
     pub(super) member: u64,
@@ -27,7 +27,8 @@ pub(super) struct OwnCatalog<'a> {
 }
 
 impl OwnCatalog<'_> {
-    /// Whether the promises of `backers` win the vote under every membership that may be in force.
+    /// Whether the promises of `supporters` win the vote under every membership that may be in
+    /// force.
     pub(super) fn is_won_by(&self, backers: &[Peer]) -> bool {
         let mut lists = [self.members].into_iter().chain(self.last_members);
         lists.all(|members| {
@@ -61,8 +62,8 @@ impl LostMajority {
         self.wait.as_deref()
     }
 
-    /// Returns whether this server is a candidate. `own` is `None` while it has a leader, or has no
-    /// catalog to continue from.
+    /// Returns whether this server is a candidate. `local` is `None` while the server has a meta
+    /// leader, or has no catalog to continue from.
     pub(super) fn review(
         &mut self,
         own: Option<OwnCatalog<'_>>,
@@ -82,6 +83,7 @@ impl LostMajority {
                 known_peers.cluster == 0 || [0, known_peers.cluster].contains(&beat.cluster)
             })
         };
+        // No vote is needed if another server leads, or is already in a later group.
         if running().any(|(_, beat)| beat.lead.is_some() || beat.log.0 > own.position.0) {
             return false;
         }
@@ -104,6 +106,7 @@ impl LostMajority {
         let [voting, damaged, empty, absent] =
             [Voter::Voting, Voter::Damaged, Voter::Empty, Voter::Absent].map(servers);
         let needed = majority(voters.len());
+        // Either an ordinary election can succeed, or too few servers are running for a vote.
         if voting.len() >= needed || voters.len() - absent.len() < needed {
             return false;
         }
@@ -131,6 +134,7 @@ impl LostMajority {
             ));
             return false;
         }
+        // Only the server with the newest log is a candidate. The peer id breaks a tie.
         running().all(|(peer, beat)| (beat.log, peer) < (own.position, known_peers.me))
     }
 }

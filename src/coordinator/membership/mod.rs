@@ -1,11 +1,13 @@
-//! How a server obtains and keeps its replica of the catalog. *Control path.*
+//! How a server obtains and keeps its replica of the catalog, which is the meta group's replicated
+//! state. *Control path.*
 //!
 //! - Servers without a cluster found one together.
 //! - A cluster is *established* once a majority of the configured servers has an entry. Other
 //!   servers then join it. A cluster that never gets that far is abandoned.
 //! - A damaged replica rejoins as a new member. Its files are kept until a server with the catalog
 //!   is up.
-//! - A rescue starts a new group on the server with the newest log.
+//! - After the majority is lost, a *rescue* starts a new meta group on the server with the newest
+//!   log.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -102,7 +104,7 @@ pub(super) struct CatalogChanges {
 const FOUNDING_MAX: Duration = Duration::from_secs(3);
 
 impl Membership {
-    /// Removes the catalog's member and the stored promise from `replay`.
+    /// Removes the catalog's member and the stored promise (see `ballot`) from `replay`.
     pub(super) fn take_members(replay: &mut Replay) -> [Option<trunkline_wal::Member>; 2] {
         [StreamId::CATALOG, StreamId::PROMISE].map(|it| replay.members.remove(&it.0))
     }
@@ -155,7 +157,8 @@ impl Membership {
         !self.rescue.is_between_groups() && self.vote.promised_in(self.position().0).is_none()
     }
 
-    /// The position of the replica, or else of the files that a rescue could continue from.
+    /// The group number, last term and last index of the replica, or else of the files that a
+    /// rescue could continue from.
     fn position(&self) -> (u64, u64, u64) {
         let of_replica = self.replica().map(CatalogReplica::position);
         of_replica
@@ -280,6 +283,8 @@ impl Membership {
         let has_nats_server = network.has_foreign_jetstream();
         let goes_on = self.review_vote(detector, context);
         let candidate = self.vote.promised_in(self.position().0);
+        // The candidate to which this server has made a promise is down, or has no log entries any
+        // more.
         let lost_candidate = candidate.filter(|it| {
             !detector
                 .up()
@@ -340,6 +345,7 @@ impl Membership {
             if next.is_none() && cluster == 0 && !local.has_streams_of_cluster() {
                 let is_overdue = self.leader_watch.is_overdue(now);
                 let agreed = founding.negotiate(is_overdue, &local.found, detector, context);
+                // A new cluster starts with group number 1.
                 next = agreed.map(|(cluster, founders)| (cluster, 1, founders));
             }
             match (next, self.stale.take()) {
@@ -585,7 +591,7 @@ impl Membership {
         }
     }
 
-    /// `now` is [`Now::NEVER`] during shutdown.
+    /// Submits the replica's pending file operations. `now` is [`Now::NEVER`] during shutdown.
     pub(super) fn submit_file_ops(&mut self, now: Now, context: &mut Context) {
         if let Some(own) = &mut self.replica {
             self.write_timers.submit_file_ops(own, now, context);

@@ -6,7 +6,8 @@
 //! also come from a majority of the configured clusters.
 //!
 //! A cluster that has a link but sends no heartbeats has no compatible JetStream, and does not
-//! count. If it enables JetStream later, its servers learn of the catalog over that link and join.
+//! count. If it enables JetStream later, its servers learn of the existing JetStream cluster over
+//! that link, and join it.
 
 use crate::context::Context;
 use crate::detector::FailureDetector;
@@ -28,7 +29,8 @@ pub(crate) struct FoundingQuorum<'a> {
 const BEATS_WITHIN: Duration = Duration::from_secs(3);
 
 impl FoundingQuorum<'_> {
-    /// The other clusters that may have JetStream, each with its number of URLs.
+    /// The other clusters that may have JetStream, each with its number of URLs. A cluster is ruled
+    /// out once its link has been up for `FIRST_HEARTBEAT_TIMEOUT` without a heartbeat.
     fn other_clusters(&self) -> impl Iterator<Item = &(String, usize)> {
         self.context.setup.gateways.iter().filter(|(name, _)| {
             let linked_at = self.linked_since.get(name);

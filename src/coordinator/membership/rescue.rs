@@ -1,8 +1,9 @@
-//! Starts a new meta group for a catalog that has permanently lost its majority. *Control path.*
+//! Starts a new meta group after the old one has permanently lost its majority. The *catalog* is
+//! the meta group's replicated state. *Control path.*
 //!
 //! Either an operator sends a request to all remaining servers, or `lost_majority` decides. The
-//! server with the newest log then needs promises from the others. It applies its whole log and
-//! continues alone, and the others join its group.
+//! server with the newest log then needs promises from the others to leave the old group (see
+//! `ballot`). It applies its whole log and continues alone, and the others join its group.
 //!
 //! Invariant: the new group starts only after the catalog's log has persisted the group's number.
 
@@ -22,7 +23,7 @@ use trunkline_log::Applied;
 pub(super) struct Rescue {
     /// An operator's request: when it expires, and how many servers it requires.
     request: Option<(Now, usize)>,
-    /// The group to start once the catalog's log has persisted its mark.
+    /// The group to start once the catalog's log has persisted that number.
     next_group: Option<u64>,
     /// The replica is applying its entries, and will then leave its group.
     is_leaving: bool,
@@ -46,7 +47,7 @@ impl Rescue {
         self.next_group.is_some() || self.is_leaving
     }
 
-    /// Starts continuing the catalog from this server.
+    /// Starts the rescue, with this server's catalog as the basis of the new group.
     pub(super) fn begin(&mut self) {
         self.is_leaving = self.next_group.is_none();
     }
@@ -69,15 +70,16 @@ impl Rescue {
         let rescue = self.request.filter(|(until, _)| *until > context.time.now);
         let others = || detector.up_in(context.known_peers.cluster);
         let is_behind = |(peer, beat): (Peer, &Heartbeat)| {
-            // A server without a catalog rejects the request.
+            // A server without a catalog rejects the rescue request, so it counts as taking part
+            // without it.
             let takes_part = beat.is_rescuing || beat.cluster == 0 && beat.log.0 == 0;
             takes_part && (beat.log, peer) < (position, context.known_peers.me)
         };
         rescue.is_some_and(|(_, needed)| others().count() + 1 >= needed) && others().all(is_behind)
     }
 
-    /// Whether as many servers support this one as the operator required. A release that does not
-    /// vote counts once it has received the request.
+    /// Whether as many servers support this one as the operator required. A server of an earlier
+    /// release, which does not vote, counts once it has received the request.
     pub(super) fn is_won_by(
         &self,
         backers: &[Peer],

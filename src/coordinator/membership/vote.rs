@@ -1,5 +1,6 @@
 //! Drives this server's [`Ballot`]: when it becomes a candidate or makes a promise, and how the
-//! promise is persisted. *Control path.*
+//! promise is persisted. The vote replaces a meta group that has lost its majority. A *promise*
+//! binds a server to one candidate, and to taking no part in the old group. *Control path.*
 //!
 //! The promise is stored in the write-ahead log as a member without entries, so a server without a
 //! catalog can persist one too.
@@ -26,6 +27,7 @@ pub(super) struct Vote {
     /// The number of updates submitted to the WAL, and how many of them are durable.
     submitted: u64,
     durable: u64,
+    /// The WAL's receipt for the stored promise, which the next update must present.
     receipt: Option<Receipt>,
 }
 
@@ -34,7 +36,8 @@ pub(super) struct Vote {
 pub(super) struct CandidacyStatus {
     pub(super) position: Position,
     pub(super) has_leader: bool,
-    /// It has the newest catalog, and the policy or an operator allows it to continue.
+    /// This server has the newest log of the meta group, and the policy or an operator allows it to
+    /// continue.
     pub(super) is_candidate: bool,
     pub(super) has_won: bool,
 }
@@ -92,6 +95,8 @@ impl Vote {
         let sees_leader = standing.has_leader || others.clone().any(|(_, it)| it.lead.is_some());
         let others = others.filter_map(|(peer, beat)| voter_in(peer, beat));
 
+        // A promise ends once this server is in a later group than the one that the promise is
+        // about.
         own.ballot
             .promise
             .take_if(|it| standing.position.0 > it.position.0);
@@ -185,7 +190,8 @@ impl Vote {
     }
 }
 
-/// Returns `None` for a release up to 0.6, which does not vote.
+/// Reads a server's voting state from its heartbeat. Returns `None` for a release up to 0.6, which
+/// does not vote.
 fn voter_in(peer: Peer, beat: &Heartbeat) -> Option<Voter> {
     Some(Voter {
         peer,

@@ -28,6 +28,8 @@ impl Decider<'_> {
             return Ok(Outcome::Later);
         }
         if request.call.kind == Kind::AccountInfo {
+            // One more than the maximum tells `limit_to_recent` that the account has too many
+            // streams to query them all.
             let streams = all.take(RECENT_MAX + 1).cloned().collect();
             return Ok(Outcome::Gather(Gathering::new(None, streams)));
         }
@@ -64,6 +66,7 @@ impl Decider<'_> {
             };
             return Ok(Outcome::Answer(api::answer(request.call.answer, Ok(list))));
         }
+        // Shorten the page if the response would be too large.
         let count = api::fitting(
             rest.clone()
                 .take(STREAMS_SHOWN)

@@ -7,7 +7,8 @@
 //! | `peers` | removing or evacuating a stream's peer, and cancelling a move |
 //! | `operators` | system account requests, about the meta leader, servers and whole accounts |
 //!
-//! Invariant: a request that is rejected or deferred leaves the draft unchanged.
+//! Invariant: a request that is rejected or deferred leaves the round's change set unchanged. A
+//! *round* is one batch of the meta leader's decisions, which are committed together.
 
 mod lists;
 mod operators;
@@ -50,7 +51,7 @@ pub(super) struct Decider<'a> {
 }
 
 impl Decider<'_> {
-    /// Decides one request. Changes `draft` only on success.
+    /// Decides one request. Adds to `changes` only on success.
     pub(super) fn decide(
         &mut self,
         asked: &ClientRequest,
@@ -159,6 +160,7 @@ impl Decider<'_> {
         let is_up = |peer| self.round.context.known_peers.is_up(peer);
         let definition = definitions::get(&self.round.catalog.log, stream.number, call.consumer);
         match definition.filter(|it| !it.starts_with(DELETED_MARK)) {
+            // The definition is a JSON object. Replace its opening brace with the deletion marker.
             Some([b'{', fields @ ..]) if !stream.active.iter().copied().any(is_up) => {
                 let state = definitions::state_of(stream.number, call.consumer);
                 draft
@@ -237,7 +239,8 @@ impl Decider<'_> {
                 .known_peers
                 .clusters_from(&[asked.origin]),
         )?;
-        // Half of all numbers are reserved for Raft logs.
+        // Clear the top bit, because half of all numbers are reserved for Raft logs. The lowest
+        // numbers are not used for streams either.
         let number = (self.round.context.rng.next_u64() >> 1).max(2);
         let now = Time::since_epoch(self.round.context.time.wall);
         let action = if is_restore {
@@ -324,8 +327,8 @@ impl Decider<'_> {
     }
 
     /// Checks that a stream fits within the account's limits, replacing any existing stream with
-    /// the same name. `own` are the existing stream's subjects. An untiered limit counts every
-    /// replica, and a tier counts only one.
+    /// the same name. `own_subjects` are the existing stream's subjects. An untiered limit counts
+    /// every replica, and a tiered limit counts only one.
     fn check_account(
         &mut self,
         account: &str,
@@ -366,6 +369,8 @@ impl Decider<'_> {
                 .map(weigh);
             let reserved = reserved.fold(0, u64::saturating_add);
             let is_new = before.is_none_or(|(_, old)| limits.is_tier && old != config.num_replicas);
+            // A new stream needs at least one byte, so an account that is at its limit cannot
+            // create one.
             let bytes = weigh(config).max(u64::from(is_new));
             config::check_reservation(limits, config.storage, bytes, reserved, u64::MAX)?;
         }

@@ -107,7 +107,8 @@ impl Decider<'_> {
         Ok(Outcome::Answer(api::answer(answer, Ok(Success::DONE))))
     }
 
-    /// Removes or evacuates a server. It gets no new streams, and its existing streams move away.
+    /// Removes a server from the cluster if `is_removal` is set, and otherwise only evacuates it.
+    /// Either way, the server gets no new streams, and its existing streams move away.
     fn dismiss(
         &mut self,
         body: &[u8],
@@ -129,6 +130,7 @@ impl Decider<'_> {
         let (peer, record) = peer
             .zip(record.cloned())
             .ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
+        // The last server cannot be removed.
         if is_removed
             && self
                 .round

@@ -28,6 +28,7 @@ impl Decider<'_> {
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
         let answer = request.call.answer;
+        // The response type identifies the request. A request to cancel a move names no peer.
         let peer = if answer.ends_with("cancel_move_response") {
             None
         } else {
@@ -44,7 +45,8 @@ impl Decider<'_> {
             let is_given_up = is_removal && self.is_stranded(stream, network);
             let peer = self.round.context.known_peers.find(&peer);
             let peer = peer.ok_or(errors::CLUSTER_PEER_NOT_MEMBER)?;
-            // A leaderless stream may be waiting for a replica that it no longer wants.
+            // A leaderless stream may be waiting for a replica that is no longer among its desired
+            // servers (`wanted`).
             let is_awaited =
                 is_removal && stream.active.contains(&peer) && !self.round.is_led(stream, network);
             match (stream.wanted.contains(&peer), is_awaited) {
@@ -90,6 +92,8 @@ impl Decider<'_> {
             .active
             .iter()
             .any(|peer| self.round.context.known_peers.is_up(*peer));
+        // Only leaderless replicas send statuses. Group 0 means that the stream is not replicated,
+        // and holds no elections.
         !self.round.is_led(stream, network) && (has_statuses || is_down || stream.group == 0)
     }
 }
