@@ -19,7 +19,8 @@ pub(super) struct AccountDirectories(Mutex<DirectoryNames>);
 
 #[derive(Debug, Default)]
 struct DirectoryNames {
-    /// The variant number in each account's directory name.
+    /// For each account, the variant number: the part of its directory name that distinguishes it
+    /// from names that differ only in case.
     variants: BTreeMap<String, u32>,
     /// All names in the store's directory, case-folded.
     taken: BTreeSet<String>,
@@ -32,7 +33,8 @@ impl AccountDirectories {
         for (name, path) in entries {
             known.taken.insert(without_case(name));
             if let Some((account, variant)) = names::account(name).filter(|_| !path.is_file()) {
-                // Of two directories, the one with the higher variant was created later.
+                // If an account has two directories, the one with the higher variant was created
+                // later.
                 let highest = known.variants.entry(account).or_default();
                 *highest = variant.max(*highest);
             }

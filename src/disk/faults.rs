@@ -29,13 +29,14 @@ pub struct Fault {
 }
 
 impl StoreFaults {
-    /// Returns one of the current faults.
+    /// Returns one of the current write failures, if there is any.
     pub fn any(&self) -> Option<Fault> {
         self.lock().values().flatten().next().cloned()
     }
 
-    /// Waits until the disk becomes full, and returns an affected stream. Fires again only after
-    /// all streams have had space in between. Only one task may wait.
+    /// Waits until the disk becomes full, and returns an affected stream. It completes again only
+    /// after all streams have recovered, and the disk has become full again. Only one task may
+    /// wait.
     pub async fn full_disk(&self) -> Arc<StreamDirectory> {
         loop {
             self.has_become_full.notified().await;

@@ -35,7 +35,7 @@ pub const FLUSH_STALL: Duration = Duration::from_secs(1);
 pub struct Figures {
     /// The time taken to write and fsync a stream's changes.
     pub commit_batches: Histogram,
-    /// Since the last [`StoreStats::take_longest_commit_batch`].
+    /// The longest commit batch since the last [`StoreStats::take_longest_commit_batch`].
     pub longest_commit_batch: Duration,
     /// A histogram of commit batch sizes, with the bounds in [`COMMIT_BATCH_STEPS`] and an overflow
     /// bucket.
@@ -123,7 +123,7 @@ impl StoreStats {
         self.with(|figures| figures.waiting_bytes += bytes);
     }
 
-    /// Applies the change in one WAL's statistics.
+    /// Adds the difference between one WAL's `old` and `new` metrics to the totals.
     pub(super) fn recount_wal(&self, old: &trunkline_wal::Figures, new: &trunkline_wal::Figures) {
         self.with(|figures| {
             figures.wal_file_bytes = figures.wal_file_bytes + new.file_bytes - old.file_bytes;
@@ -148,6 +148,7 @@ impl StoreStats {
                 figures.commit_batch_bytes += bytes;
                 figures.waiting_bytes -= bytes;
                 figures.longest_commit_batch = figures.longest_commit_batch.max(took);
+                // The histogram takes a start and an end time.
                 figures
                     .commit_batches
                     .record(Now::ZERO, Now::ZERO.after(took));

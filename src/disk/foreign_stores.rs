@@ -6,8 +6,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// Returns the name of the other server whose files would prevent starting with `parent` as the
-/// `store_dir`.
+/// Checks whether `parent` has files of another server, which would prevent its use as the
+/// `store_dir`. If so, returns the name of that server's program.
 pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
     let store = parent.join("jetstream");
     let has_streams = |path: &Path| is_nats_server_store(path).unwrap_or(false);

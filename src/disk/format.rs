@@ -10,8 +10,9 @@
 //! Formats 1 to 10 have only the first line. From 3 on, their number encodes three features.
 //!
 //! The file is locked, so it must be updated in place. A crash at any byte leaves either the old or
-//! the new format: a line counts only when complete, removing a feature changes a single byte, and
-//! while the number changes, the line `+wal` decides whether the features or the number apply.
+//! the new format, for three reasons. A line counts only when it is complete. Removing a feature
+//! changes a single byte. And while the number changes, the line `+wal` decides whether the
+//! features or the number apply.
 
 use std::fs::File;
 use std::io;
@@ -50,7 +51,8 @@ pub(super) struct Format {
     /// An account may have several MQTT session stores, of which earlier versions would use only
     /// one. No numbered format has this.
     pub(super) has_further_stores: bool,
-    /// The WALs may contain early logs and suspect members, which earlier versions would ignore.
+    /// The WALs may contain the data of `durability: written` (early logs, and Raft members marked
+    /// as suspect), which earlier versions would ignore.
     pub(super) has_early_logs: bool,
     /// A segment may end with batches that had no fsync of their own. Without an end mark, earlier
     /// versions would truncate them as a torn write.
@@ -156,6 +158,7 @@ impl Format {
         }
         match number.filter(|number| *number <= LAST_NUMBERED) {
             Some(number) => {
+                // Formats 3 to 10 are 3 plus a bit mask of three features.
                 let bits = number.saturating_sub(3);
                 Ok(Format {
                     is_replicated: bits & 1 != 0,
@@ -247,7 +250,8 @@ impl Format {
             steps.push(Step::Write(0, newest_head() + &self.lines_beyond("")));
             return steps;
         } else {
-            // Earlier versions would treat a number followed by zeros as unfinished.
+            // Upgrade a numbered format. Pad the first line with spaces, because earlier versions
+            // would treat a number followed by zeros as an unfinished file.
             let number = text.split(['\n', '\0']).next().unwrap_or_default();
             let mut rest = padded(&format!("{number}\n")).split_off(number.len());
             rest += &self.lines_beyond("");

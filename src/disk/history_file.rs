@@ -9,10 +9,10 @@ use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// This name cannot collide with an account's directory.
+/// The leading `%` means that this name cannot collide with an account's directory.
 const NAME: &str = "%history";
 
-/// Whether an entry of the store's directory is this file, or its next version.
+/// Whether an entry of the store's directory is this file, or the temporary file that replaces it.
 pub(super) fn is_file(name: &str) -> bool {
     name.strip_suffix(".new").unwrap_or(name) == NAME
 }
@@ -25,7 +25,7 @@ pub struct HistoryFile {
 
 impl HistoryFile {
     /// Returns the content, or an empty vector if there is no file. A plaintext file in an
-    /// encrypted store predates the key, and is encrypted now.
+    /// encrypted store predates the key, and this call rewrites it encrypted.
     pub fn read(&self) -> io::Result<Vec<u8>> {
         let stored = match std::fs::read(self.store.join(NAME)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

@@ -37,9 +37,9 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    /// Runs `work` on a file. While it fails for lack of space, releases more of the reserve and
-    /// retries. Each attempt must rewrite everything that it fsyncs. Call [`Reserve::note_change`]
-    /// afterwards.
+    /// Runs `op` on a file. While it fails for lack of space, releases more of the reserve (disk
+    /// space set aside for a full disk) and retries. `op` must rewrite everything that it fsyncs,
+    /// on every attempt. Call [`Reserve::remeasure`] afterwards.
     pub(super) fn attempt(
         &self,
         path: &Path,
@@ -83,14 +83,14 @@ impl Job {
     }
 
     /// Whether the job preallocates space. A commit batch within its file's preallocated space
-    /// needs no more.
+    /// needs no additional space.
     fn allocates(&self) -> bool {
         self.has(|work| matches!(work, Work::Allocate { .. }))
     }
 
-    /// Runs the job, and updates the disk's health before any client learns the result. `done`
-    /// receives the results. It is first called with those up to an early operation, if there is
-    /// one.
+    /// Runs the job, and updates the disk's health before any client learns the result. `on_done`
+    /// receives the results. If an operation has `reports_early`, `on_done` is called twice: first
+    /// with the results up to that operation, then with the rest.
     pub(super) fn perform(self, disk: &Disk, syncs: Syncs<'_>, done: impl Fn(Vec<FileDone>)) {
         let (kind, bytes) = self.size();
         let begun = Instant::now();
@@ -117,6 +117,7 @@ impl Job {
             disk.space.end_commit_batch();
         }
         let error = results.iter().find_map(|(_, done)| done.as_ref().err());
+        // `Closed` only means that the log must continue in a new file, so it is not a failure.
         let error = error.filter(|error| **error != FileError::Closed);
         let mut shown = Arc::clone(&directory);
         if error.is_some() {

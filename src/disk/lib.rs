@@ -68,6 +68,7 @@ pub mod workers;
 
 use trunkline_jetstream::stream::service::Services;
 
-/// The services whose streams and states a store may contain. The shards run the same set.
+/// The services (state machines that keep their data in a stream's log) whose data a store may
+/// contain. The shards run the same set.
 pub const SERVICES: Services =
     Services::new(&[&trunkline_mqtt::MqttFactory, &trunkline_stan::StanFactory]);

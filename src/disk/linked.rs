@@ -1,4 +1,5 @@
-//! Groups linked file operations into chains, each of which runs as one job.
+//! Groups linked file operations into chains, each of which runs as one job. An operation with
+//! `is_linked` set belongs to the same chain as the next operation.
 
 use trunkline_log::FileOp;
 

@@ -18,6 +18,7 @@ use trunkline_os::progress;
 #[derive(Debug)]
 pub struct Found {
     pub directory: StreamDirectory,
+    /// The log's files with their lengths, sorted by number.
     pub(super) files: Vec<(FileNumber, u64)>,
     /// Other files, such as damaged ones that were renamed.
     pub(super) others: Vec<PathBuf>,
@@ -76,11 +77,12 @@ impl StoreDirectory {
         Ok(listed)
     }
 
-    /// Returns the account of a path in [`Listed::unreadable`], and the stream if it is a stream's
-    /// directory.
+    /// For a path in [`StoreListing::unreadable`], returns the account that it belongs to. If the
+    /// path is a stream's directory, also returns the stream.
     pub fn owner_of(&self, path: &Path) -> Option<(String, Option<StreamDirectory>)> {
         let mut parts = path.strip_prefix(self.path()).ok()?.iter();
         let (account, _) = names::account(parts.next()?.to_str()?)?;
+        // Skip the `streams` component.
         let stream = parts.nth(1).and_then(|name| name.to_str());
         let stream = stream.and_then(|name| names::stream(&account, name));
         Some((account, stream))
@@ -114,7 +116,8 @@ impl Listed {
     }
 }
 
-/// Whether an entry of the store has a `streams` directory, or that cannot be determined.
+/// Whether an entry of the store has a `streams` directory. Also returns `true` if that cannot be
+/// determined.
 fn may_have_streams(name: &str, path: &Path) -> bool {
     match fs::symlink_metadata(path.join("streams")).map_err(|error| error.kind()) {
         Ok(_) => true,
@@ -151,8 +154,8 @@ pub fn find_files(
     }
     found.files.sort_cold();
     for (name, path) in indexes {
-        // An index file is removed before its segment, so an orphan means that another program
-        // removed the segment.
+        // An index file is removed before its segment, so an index without a segment means that
+        // another program removed the segment.
         let segment = FileNumber::parse_index(&name);
         let place = found
             .files
@@ -174,7 +177,7 @@ pub(super) fn segments_in(
         .collect()
 }
 
-/// The length of a file's content.
+/// The length of a file's content, after any decryption and decompression.
 fn length_of(store: &StoreDirectory, path: &Path) -> io::Result<u64> {
     if store.has_layers() {
         LogFile::open(store, path, false)?.length()

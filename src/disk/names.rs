@@ -4,8 +4,8 @@
 use trunkline_jetstream::account_directory::directory_name;
 use trunkline_log::StreamDirectory;
 
-/// Maximum bytes of a stream's name in its directory name. The configuration in the log has the
-/// full name, and the stream number makes the directory name unique.
+/// Maximum bytes of a stream's name in its directory name. Truncating is safe: the configuration in
+/// the log has the full name, and the stream number makes the directory name unique.
 const STREAM_BYTES_MAX: usize = 200;
 
 /// Separates an account's name from its variant number. No escaped name contains it.
@@ -31,6 +31,7 @@ pub(super) fn account(name: &str) -> Option<(String, u32)> {
         account.push(char::from(u8::from_str_radix(digits, 16).ok()?));
         account.push_str(rest);
     }
+    // Accept only the canonical encoding, by checking that the name round-trips.
     (!account.is_empty() && of_account(&account, variant) == name).then_some((account, variant))
 }
 

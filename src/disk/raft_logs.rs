@@ -1,8 +1,8 @@
 //! The `$RAFT` directories in a clustered store: the catalog, and the Raft logs of stores that
 //! predate the WAL. *At startup, and on threads that may block.*
 //!
-//! Each is a log of states without a stream configuration, and is always read in full. [`LogId`]
-//! identifies a directory's log.
+//! Each directory holds a log that has only named states and no stream configuration. Such a log is
+//! always read in full. [`LogId`] identifies a directory's log.
 
 use super::directory::{StoreDirectory, find_files};
 use super::names;
@@ -44,8 +44,8 @@ pub(super) fn list(store: &StoreDirectory) -> io::Result<Vec<StreamDirectory>> {
     Ok(all)
 }
 
-/// Reads the member in each Raft log, keyed by stream. A damaged log yields `None`. Modifies
-/// nothing.
+/// Reads each Raft log's member (this server's vote and entries in the group), keyed by stream
+/// number. A damaged log yields `None`. Modifies nothing.
 pub(super) fn read_all(
     store: &StoreDirectory,
     replay: &Replay,
@@ -84,8 +84,8 @@ pub(super) fn remove_all(store: &StoreDirectory) -> io::Result<()> {
     }
 }
 
-/// Returns the names under which a fault in this directory is reported. They are empty for the
-/// catalog.
+/// Returns the account and stream names under which a write failure in this directory is reported.
+/// Both names are empty for the catalog.
 pub(super) fn as_shown(store: &StoreDirectory, directory: &StreamDirectory) -> StreamDirectory {
     if store.is_internal(directory) {
         StreamDirectory {

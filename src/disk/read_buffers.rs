@@ -1,9 +1,9 @@
 //! A pool of large buffers, which travel from a store thread to a shard and back to any store
 //! thread.
 //!
-//! The allocator returns freed memory to the thread that allocated it. The threads take turns
-//! reading, so without the pool each would touch fresh pages for everything that a replay keeps in
-//! memory.
+//! The allocator returns freed memory to the thread that allocated it. The store threads take turns
+//! reading. Without the pool, each of them would therefore fault in its own fresh pages for all the
+//! data that a replay keeps in memory.
 #![allow(
     clippy::disallowed_types,
     reason = "the lock is only tried, so no shard waits for it"
@@ -19,6 +19,7 @@ const REUSED: RangeInclusive<usize> = 64 << 10..=512 << 10;
 /// Capacities are rounded up to a multiple of this, so that reads of similar lengths can share
 /// buffers.
 const STEP: usize = 8 << 10;
+/// Maximum total capacity of the buffers in the pool.
 const SPARE_BYTES_MAX: usize = 2 << 20;
 
 /// The process-wide pool.

@@ -2,14 +2,14 @@
 //!
 //! Several threads recover streams in parallel, following the rules of
 //! [`trunkline_jetstream::recovery`]. The opened logs are returned as values, and handed to their
-//! hosts.
+//! hosts (the parts of JetStream that run the streams on each shard).
 //!
 //! Startup removes only the remains of deleted streams, and stream directories without any file. A
-//! duplicate directory of a stream is set aside. Everything else in the store is reported in the
-//! server's log.
+//! duplicate directory of a stream is set aside. Any other unexpected path in the store is only
+//! reported in the server's log.
 //!
-//! Before a log is used, it rewrites and fsyncs its last commit batch. With many streams that would
-//! be many fsyncs, so they are skipped, and one `syncfs` follows instead.
+//! Before a log is used, it rewrites its last commit batch, which must then be made durable. One
+//! fsync per stream would be slow, so a single `syncfs` covers all streams instead.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -48,7 +48,8 @@ pub struct Recovered {
 /// Number of streams opened in parallel.
 const THREADS: usize = 8;
 
-/// Attempts to list the store. After that, the server starts without the unreadable accounts.
+/// Maximum number of attempts to list the store. After the last one, the server starts without the
+/// unreadable accounts.
 const LIST_ATTEMPTS: usize = 20;
 const LIST_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
@@ -72,7 +73,8 @@ pub fn recover(
     }
     let recovered = recover_listed(store, listed, seed, logger)?;
     if !store.is_replicated() {
-        // No WAL file of an earlier run remains.
+        // On a standalone server, no WAL file of an earlier run remains, so only the run number is
+        // kept.
         let run = replay.run;
         return Ok((
             recovered,
@@ -87,7 +89,8 @@ pub fn recover(
     Ok((recovered, replay))
 }
 
-/// A clustered server must find all its replicas, or it would treat a missing one as lost.
+/// Fails if an account's directory could not be listed. A clustered server must find all its
+/// replicas, or it would treat a missing one as lost.
 pub(super) fn check_accounts_listed(store: &StoreDirectory, listed: &Listed) -> Result<(), String> {
     let is_account = |path: &Path| matches!(store.owner_of(path), Some((_, None)));
     let Some((path, error)) = listed.unreadable.iter().find(|(path, _)| is_account(path)) else {
@@ -210,6 +213,7 @@ fn open_all(
     seed: u64,
     open: impl Fn(Found, u64) -> Option<Recovered> + Sync,
 ) -> Vec<Recovered> {
+    // The threads share one queue of listings, paired with the generator of their seeds.
     let threads = THREADS.min(found.len());
     let found = Mutex::new((found, Rng::from_seed(seed)));
     let next = || {
@@ -228,7 +232,8 @@ fn open_all(
     thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         let results = threads.into_iter().map(|thread| thread.join());
-        // A panic would already have ended the process.
+        // The first `flatten` drops the errors of `join`. There are none, because a panic would
+        // already have ended the process.
         results.flatten().flatten().collect()
     })
 }

@@ -2,9 +2,9 @@
 //! *On threads that may block.*
 //!
 //! A single atomic step marks a stream as deleted, so a crash leaves either the whole stream or
-//! nothing that startup would recover. That step is renaming the directory. Where renaming is
-//! impossible, as in a lower layer of overlayfs, it is creating a marker file in the directory,
-//! which is removed last.
+//! nothing that startup would recover. Normally that step is a rename of the directory. Where
+//! renaming is impossible, as in a lower layer of overlayfs, a marker file is created in the
+//! directory instead. The marker is removed after all other files.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// The suffix of a stream directory that is being removed.
 pub(super) const DELETED: &str = ".deleted";
 
-/// The marker file that has the same meaning for its directory.
+/// The file that marks a stream directory as being removed, if the directory cannot be renamed.
 pub(super) const DELETED_FILE: &str = "deleted";
 
 /// The suffix of a stream directory that another one has superseded.
@@ -40,12 +40,13 @@ pub(super) fn remove(stream: &Path) -> io::Result<()> {
         Some(parent) => parent?.sync_all()?,
         None => {}
     }
-    // The next start removes any leftovers.
+    // Errors are ignored, because the next start removes any leftovers.
     let _ = remove_remains(remains);
     Ok(())
 }
 
-/// Removes the directory of a deleted stream.
+/// Removes the directory of a deleted stream. If it has a marker file, the removal of all other
+/// entries is made durable first.
 pub(super) fn remove_remains(directory: &Path) -> io::Result<()> {
     if directory.join(DELETED_FILE).try_exists()? {
         for entry in fs::read_dir(directory)? {

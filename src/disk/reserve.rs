@@ -3,12 +3,13 @@
 //!
 //! An ack or purge must be written before a file can be removed, so new messages are rejected
 //! before the disk is completely full. Other programs may still fill it, so the reserve is a file
-//! that shrinks when a write runs out of space. It is released in parts, because such a program
-//! would take whatever the write leaves. The file is normally anonymous, so it is in no backup and
-//! disappears with the process.
+//! that shrinks when a write runs out of space. The reserve is released in parts, because such a
+//! program would take whatever space the write does not use. The file is normally anonymous, so it
+//! is in no backup and disappears with the process.
 //!
-//! A cluster member must rewrite its entries before it can vote or purge. While its disk is low on
-//! space, the file is therefore linked next to the write-ahead logs, where the next start finds it.
+//! A cluster member must rewrite its Raft entries after a start, before it can vote or purge. While
+//! its disk is low on space, the file is therefore given a name (linked) next to the write-ahead
+//! logs, where the next start finds it.
 //!
 //! Invariant: the disk counts as full until the reserve is restored and some more space is free.
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
@@ -51,7 +52,8 @@ struct State {
     is_named: bool,
     /// Whether free space is low enough for the disk to be polled.
     is_low: bool,
-    /// The fault that reports the full disk to the monitor.
+    /// The key under which the full disk is reported to the monitor, as if it were a stream with
+    /// failing writes.
     fault: Option<Arc<StreamDirectory>>,
     /// The last stream that wrote while space was low. Any fault names this stream.
     writer: Option<StreamDirectory>,
@@ -69,7 +71,7 @@ const PART_BYTES: u64 = 64 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of the reserve for a disk of this size. If another program fills the disk, the reserve
-/// must also hold the messages that streams accept before they find out.
+/// must also hold the messages that streams accept before they detect that the disk is full.
 fn reserve_bytes(disk: u64) -> u64 {
     (disk / 64).clamp((disk / 10).min(2 << 20), 16 << 20)
 }
@@ -202,14 +204,14 @@ impl Reserve {
             let writer = state.writer.as_ref();
             let writer = writer.map(|it| raft_logs::as_shown(&self.store, it));
             let (account, stream) = writer.map(|it| (it.account, it.stream)).unwrap_or_default();
-            // The fault belongs to the disk, so it must outlive the stream's later writes and its
-            // deletion.
+            // The fault belongs to the disk, so it gets its own key. It must outlive the stream's
+            // later writes and the stream's deletion.
             let fault = Arc::new(StreamDirectory {
                 account,
                 stream,
                 number: 0,
             });
-            // A fault is reported only once it repeats.
+            // Record the failure twice, because a fault is reported only once it repeats.
             for _ in 0..2 {
                 self.figures.faults.note(&fault, Some(FileError::Full));
             }
@@ -254,9 +256,12 @@ impl Reserve {
         let spare = spare_bytes(size);
         let mut free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if state.is_named && free >= 2 * LOW_BYTES && state.file.is_some() {
-            // Replace the linked file with an anonymous one.
+            // Treat the linked file as partial, so that the code below replaces it with an
+            // anonymous one.
             state.rest = state.file.take().map(|file| (file, reserve));
         }
+        // Compute the space that would be free with a full reserve, and restore the reserve if that
+        // leaves enough headroom.
         if state.file.is_none() {
             let held = state.rest.as_ref().map_or(0, |(_, bytes)| *bytes);
             free = free.saturating_add(held).saturating_sub(reserve);
@@ -269,7 +274,8 @@ impl Reserve {
                     Ok(file) => state.file = Some(file),
                     // A quota does not show in the free space.
                     Err(error) if is_lack_of_space(&error) => free = 0,
-                    // The space is still withheld from new messages.
+                    // There is no reserve file, but `free` already excludes the reserve, so new
+                    // messages still cannot use that space.
                     Err(_) => {}
                 }
             }

@@ -15,12 +15,12 @@ const UNFINISHED: &str = "%server.new";
 /// The file's content while `trunkline store detach` runs. No server has this name.
 pub(super) const DETACHING: &str = "";
 
-/// Whether an entry of the store's directory is this file.
+/// Whether an entry of the store's directory is the server name file or its temporary file.
 pub(super) fn is_file(name: &str) -> bool {
     name == NAME || name == UNFINISHED
 }
 
-/// `None` if the store has no such file.
+/// Reads the server's name. Returns `None` if the store has no such file.
 pub(super) fn read(store: &Path) -> io::Result<Option<String>> {
     read_line(store, NAME)
 }

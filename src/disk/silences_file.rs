@@ -7,12 +7,13 @@ use std::path::Path;
 /// This name cannot collide with an account's directory.
 const NAME: &str = "%silences";
 
-/// Whether an entry of the store's directory is this file, or its next version.
+/// Whether an entry of the store's directory is the silences file, or the temporary file that
+/// replaces it.
 pub(super) fn is_file(name: &str) -> bool {
     name.strip_suffix(".new").unwrap_or(name) == NAME
 }
 
-/// `None` if the store has no such file.
+/// Reads the silences. Returns `None` if the store has no such file.
 pub fn read(store: &Path) -> io::Result<Option<String>> {
     read_line(store, NAME)
 }

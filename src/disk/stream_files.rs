@@ -83,6 +83,8 @@ impl StreamFiles for DiskFiles<'_> {
         let Ok(written) = time(FileNumber::CHECKPOINT) else {
             return true;
         };
+        // A segment counts as modified if it is newer than the checkpoint, or if its mtime cannot
+        // be read.
         let mut segments = files.iter().filter(|(file, _)| file.is_segment());
         !segments.all(|(file, _)| time(*file).is_ok_and(|changed| changed <= written))
     }

@@ -18,8 +18,8 @@ pub fn is_streaming_store(directory: &Path) -> bool {
     })
 }
 
-/// The error message, with advice, for the files in `old` on a server whose `store_dir` is
-/// `parent`.
+/// Returns the error message for a nats-streaming-server directory at `streaming_dir`, with advice
+/// on how to migrate it. `parent` is this server's `store_dir`.
 pub fn refusal(old: &Path, parent: &Path) -> String {
     let store = parent.join("jetstream");
     let way = match paths_in(&store).next() {

@@ -6,7 +6,7 @@
 //! Invariants:
 //!
 //! - Before one of a stream's files is removed, its other files are fsynced. They may hold the data
-//!   that supersedes it, such as the stream's configuration.
+//!   that supersedes the removed file, such as the stream's configuration.
 //! - A file is fsynced through a descriptor that was open before the write. A newer descriptor
 //!   would miss a writeback error that another program has already seen, or that was evicted with
 //!   the inode.
@@ -48,8 +48,8 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// Each file with the number of its last write. A file stays until an fsync that started after
-    /// that write has completed.
+    /// Each file with the value of `write_count` at its last write. A file stays until an fsync
+    /// that started after that write has completed.
     files: BTreeMap<PathBuf, (Arc<File>, u64)>,
     writes: u64,
     /// The files whose last fsync failed.
@@ -137,13 +137,16 @@ impl Unsynced {
         Ok(())
     }
 
+    /// Fsyncs a file, after rewriting it if its last fsync failed. `open_file` is the descriptor
+    /// that was open during the write.
     fn flush(&self, path: &Path, held: Option<&File>) -> io::Result<()> {
         let has_failed = self.lock().failed.contains(path);
         let file = OpenOptions::new().read(true).write(has_failed).open(path)?;
         if has_failed {
             self.write_again(&file)?;
         }
-        // A compressed or compacted copy may have replaced the file.
+        // A compressed or compacted copy may have replaced the file. Use the old descriptor only if
+        // it still refers to the same inode.
         let inode = file.metadata()?.ino();
         let held = held.filter(|held| held.metadata().is_ok_and(|it| it.ino() == inode));
         held.unwrap_or(&file).sync_data().inspect_err(|_| {
@@ -176,8 +179,8 @@ impl Unsynced {
         self.changed.notify_all();
     }
 
-    /// Fsyncs the files periodically. After a failure, it retries without waiting for the interval,
-    /// because the kernel may evict the pages that it could not write.
+    /// Fsyncs the files periodically. After a failure, the fsync is retried without waiting for the
+    /// interval, because the kernel may evict the pages that it failed to write.
     pub(super) fn sync_every(&self, interval: Duration, logger: &Logger) {
         let mut retry_after: Option<Duration> = None;
         loop {

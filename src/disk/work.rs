@@ -26,8 +26,9 @@ use trunkline_log::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 /// When written data is fsynced.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Syncs<'a> {
-    /// Before the operation completes. If a commit batch is on the device `of_wal`, its result
-    /// allows the segment's next batches to go through a WAL.
+    /// The fsync happens before the operation completes. If a commit batch's segment is on the
+    /// device `wal_device`, the fsync's result allows the segment's next batches to go through a
+    /// WAL.
     AtOnce { of_wal: Option<u64> },
     /// The file is queued for a later fsync. Directory entries are synced immediately, since they
     /// change rarely.
@@ -51,8 +52,9 @@ pub(super) fn perform(
     results
 }
 
-/// Like `perform`, but releases the reserve when an operation finds the disk full. Results up to a
-/// successful early operation are passed to `ahead` instead of being returned.
+/// Like `perform`, but releases the reserve (disk space set aside for this case) when an operation
+/// finds the disk full. When an operation with `reports_early` succeeds in the middle of the chain,
+/// the results so far are passed to `on_early_results` instead of being returned.
 pub(super) fn perform_with_reserve(
     store: &StoreDirectory,
     syncs: Syncs<'_>,
@@ -134,13 +136,14 @@ struct Chain<'a> {
     /// The most recently used file. A write and its fsync must share a descriptor, so that the
     /// fsync fails even if another chain's fsync saw the error first.
     open: Option<(FileNumber, Access, LogFile)>,
-    /// That file's temporary path, while it is a segment whose first commit batch is not durable.
+    /// The temporary path of `open_file`, while that file is a new segment whose first commit batch
+    /// is not durable.
     unnamed: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
-    /// Also works on a file system that has become read-only.
+    /// Opens the file read-only, which also works on a file system that has become read-only.
     Read,
     Write,
 }
@@ -166,6 +169,7 @@ impl Chain<'_> {
             work,
             Work::Sync | Work::SyncDirectory | Work::Replace { .. }
         );
+        // Each retry releases twice as much of the reserve. A failed fsync releases all of it.
         let mut parts = if has_flush { u64::MAX } else { 1 };
         while result.as_ref().is_err_and(is_lack_of_space) && reserve.release(parts) && !has_flush {
             result = self.attempt(order);
@@ -194,6 +198,7 @@ impl Chain<'_> {
                 store.admit(&order.directory)?;
                 self.make(order)?;
             }
+            // `finish_new_segment` syncs the directory after the rename.
             Work::SyncDirectory if self.unnamed.is_some() => {}
             Work::SyncDirectory if matches!(self.syncs, Syncs::ByCaller) => {}
             Work::SyncDirectory => self.sync_directories()?,
@@ -262,9 +267,9 @@ impl Chain<'_> {
         Ok(Bytes::new())
     }
 
-    /// Returns the receipt that allows a segment's next commit batches to go through a WAL. Both
-    /// must be on one device, so that a snapshot of the segment's volume contains everything
-    /// acknowledged.
+    /// Returns the receipt that allows a segment's next commit batches to go through a WAL. The
+    /// segment and the WAL must be on one device, so that a snapshot of the segment's volume
+    /// contains everything acknowledged.
     fn receipt(&self, order: &FileOp) -> Option<Bytes> {
         let Syncs::AtOnce { of_wal } = self.syncs else {
             return None;
@@ -275,8 +280,8 @@ impl Chain<'_> {
         (metadata.dev() == device).then(|| trunkline_wal::eligible(identity(&metadata)))
     }
 
-    /// Before a file is removed, the others must be durable, because they may hold the data that
-    /// supersedes it.
+    /// Fsyncs the stream's files before one of them is removed, because they may hold the data that
+    /// supersedes the removed file.
     fn sync_others(&self) -> io::Result<()> {
         match self.syncs {
             Syncs::Later(unsynced) => unsynced.sync_stream(&self.stream),
@@ -290,7 +295,8 @@ impl Chain<'_> {
         all.try_for_each(|directory| File::open(directory)?.sync_all())
     }
 
-    /// Fsyncs a new segment's first commit batch, and then durably renames it to its final name.
+    /// Fsyncs a new segment's first commit batch, and then durably renames the segment to its final
+    /// name.
     fn finish_new_segment(&mut self, number: FileNumber) -> io::Result<()> {
         self.file(number, Access::Write)?.file().sync_data()?;
         let path = self.path(number);
@@ -305,7 +311,7 @@ impl Chain<'_> {
         let number = order.file;
         let is_named_later = match self.syncs {
             Syncs::AtOnce { .. } => order.is_append,
-            // Only the creation of a stream is worth waiting for the disk.
+            // With deferred fsyncs, only a stream's first segment is worth an immediate fsync.
             Syncs::Later(_) => order.is_append && number == FileNumber::FIRST,
             Syncs::ByCaller => false,
         };

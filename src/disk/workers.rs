@@ -6,7 +6,7 @@
 //!   longer than one, because the file system commits their metadata together. One thread per shard
 //!   would make streams wait for each other. On ext4 on a virtual disk, 1, 4 and 8 threads achieved
 //!   134, 1173 and 1970 fsyncs per second.
-//! - WAL chores have the highest priority.
+//! - The WALs' background jobs have the highest priority.
 //! - Compaction has the lowest priority, and uses at most `LOW_PRIORITY_THREADS` threads.
 //! - The queue needs no bound of its own, because a log has one commit batch in flight, and one
 //!   read per position being read.
@@ -98,9 +98,10 @@ impl Jobs {
         match &task {
             Task::Orders(job) if job.can_wait() => self.patient.push_back(task),
             Task::Orders(_) => self.urgent.push_back(task),
-            // Hundreds of these arrive at once.
+            // Hundreds of segment writes arrive at once, so they queue behind the other WAL tasks.
             Task::Chore(job) if job.is_for_segment() => self.of_wals.push_back(task),
-            // All streams of a shard may be waiting for these, and a WAL has only a few in flight.
+            // These tasks go first. All streams of a shard may be waiting for them, and a WAL has
+            // only a few in flight.
             Task::Chore(_) | Task::Write(..) => self.of_wals.push_front(task),
         }
     }
@@ -117,7 +118,7 @@ impl Jobs {
 }
 
 /// Receives each finished job on the worker's thread. It is a trait object so that the workers'
-/// loops are compiled in this crate, and not at the optimisation level of the caller's.
+/// loops are compiled in this crate, and not at the optimisation level of the caller's crate.
 type OnDone = Arc<dyn Fn(ShardId, Done) + Send + Sync>;
 
 /// The state shared by the threads.
@@ -239,7 +240,7 @@ impl StoreWorkers {
         WalWriter::new(shard, Arc::clone(&self.threads.shared))
     }
 
-    /// Queues a host's file operation. A linked chain starts once its last operation has been
+    /// Queues a file operation from a shard. A linked chain starts once its last operation has been
     /// submitted.
     pub fn submit(&mut self, shard: ShardId, work: FileWork) {
         let FileWork {
@@ -283,7 +284,8 @@ impl Shared {
     }
 
     fn syncs(&self) -> Syncs<'_> {
-        // When space is low, startup might be unable to replay data that only the WAL has.
+        // When space is low, bypass the WAL, because startup might be unable to replay data that
+        // only the WAL has.
         let of_wal = (self.disk.space.room() >= LOW_BYTES).then_some(self.device);
         (self.unsynced.as_ref()).map_or(Syncs::AtOnce { of_wal }, Syncs::Later)
     }
@@ -303,7 +305,8 @@ impl Shared {
                 }
                 Task::Chore(job) => done(job.shard, Done::Chore(job.perform(&self.disk))),
                 Task::Write(shard, job, handover) => {
-                    // After its first batch, a shard may write on its ring.
+                    // Do not start a thread for the first batch, because the shard may write all
+                    // later batches through its io_uring.
                     if !job.is_first {
                         let done = Arc::clone(done);
                         let own = Arc::clone(&handover);

@@ -57,7 +57,8 @@ pub struct StoreDirectory {
         reason = "only threads that may wait raise the format"
     )]
     raising: std::sync::Mutex<()>,
-    /// Held shared while creating directories, and exclusively while removing an account's.
+    /// Held shared while creating directories, and exclusively while removing an account's
+    /// directory.
     #[allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
     pruning: std::sync::RwLock<()>,
     key: Option<Arc<StoreKey>>,
@@ -111,7 +112,8 @@ impl StoreDirectory {
         if is_new && is_streaming_store(parent) {
             return Err(streaming_files::refusal(parent, parent));
         }
-        // The operator may have configured the directory that nats-server reports, or its parent.
+        // The operator may have set `store_dir` either to the `jetstream` directory that
+        // nats-server reports, or to its parent, so check both.
         let is_in_parent = is_new && is_nats_server_store(parent).unwrap_or(false);
         if !is_in_parent {
             create_directories(&path).map_err(failed)?;
@@ -213,7 +215,8 @@ impl StoreDirectory {
         self.format().write(&self.format_file.0)
     }
 
-    /// Removes the feature `unsynced-batches`. Every stream must end at its end mark.
+    /// Removes the feature `unsynced-batches`. Every stream must have been stopped cleanly, so that
+    /// its log ends at its end mark.
     pub(super) fn disable_unsynced_batches(&mut self) -> io::Result<()> {
         *self.has_unsynced_batches.get_mut() = false;
         self.format().write(&self.format_file.0)
@@ -266,7 +269,8 @@ impl StoreDirectory {
     }
 
     /// Upgrades the format before a cluster's catalog names an additional MQTT session store. This
-    /// server may have a replica of the first session store even if it has none of the new one.
+    /// server may have a replica of the first session store even if it has no replica of the new
+    /// one.
     pub(super) fn admit_to_catalog(&self, pieces: &[Bytes]) -> io::Result<()> {
         let name = format!("\"name\":\"{EXTRA_STREAM_PREFIX}1\"");
         let names_it = |piece: &Bytes| piece.windows(name.len()).any(|it| it == name.as_bytes());
@@ -356,6 +360,7 @@ impl StoreDirectory {
     /// # Errors
     /// Returns a message for the operator if there is no store, or a server is using it.
     pub fn inspect(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
+        // `false`: without write access.
         StoreDirectory::open_existing(parent, false, keys)
     }
 
@@ -474,7 +479,7 @@ impl StoreDirectory {
     }
 
     /// Removes anything that a deletion left in a stream's directory, because a repaired replica
-    /// reuses the name.
+    /// reuses the directory's name.
     pub(super) fn clear_remains(&self, stream: &Path) -> io::Result<()> {
         if self.is_replicated && stream.join(DELETED_FILE).try_exists()? {
             removal::remove_remains(stream)

@@ -31,10 +31,11 @@ const MAGIC: &[u8; 8] = b"TRKLENC\x01";
 /// The key from which the keys of all of a store's files are derived.
 pub(crate) struct StoreKey {
     key: hmac::Key,
+    /// A short fingerprint of the key, which each file's header records.
     name: [u8; 3],
     /// The cipher for new files.
     cipher: StoreCipher,
-    /// The id prefix of the files that this process may append to.
+    /// A random prefix for the ids of the appendable files that this process creates.
     run: [u8; 6],
     /// The ids of such files that this process has since truncated.
     closed: Mutex<BTreeSet<[u8; 16]>>,
@@ -177,8 +178,8 @@ impl FileCipher {
     }
 }
 
-/// WAL batches always use ChaCha20, so changing `cipher` does not affect them. The HMAC input
-/// differs in length from a file id, so the two kinds of keys cannot collide.
+/// WAL batches always use ChaCha20, so changing the configured cipher does not affect them. The
+/// HMAC input differs in length from a file id, so the two kinds of keys cannot collide.
 impl trunkline_wal::Cipher for StoreKey {
     fn apply(&self, wal: u64, batch: u64, body: &mut [u8]) {
         let key = hmac::sign(&self.key, &wal.to_le_bytes());

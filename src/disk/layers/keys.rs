@@ -5,8 +5,8 @@
 //! ```
 //!
 //! The sealing key is derived from the configured key and the salt with PBKDF2-SHA256, so rotating
-//! the configured key rewrites only these files. There are two copies, because all streams depend
-//! on them.
+//! the configured key rewrites only these files. There are two copies, because losing the key would
+//! lose all streams.
 
 use super::encrypted::{StoreKey, random};
 use super::sweep;
@@ -19,7 +19,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use trunkline_configuration::config::StoreKeys;
 
-/// These names cannot collide with an account's directory.
+/// The two copies of the key. Names that start with `%` cannot collide with an account's directory.
 const COPIES: [&str; 2] = ["%key", "%key.copy"];
 const UNFINISHED: &str = "%key.new";
 /// While this marker file exists, some of the store's files may be unencrypted.
@@ -42,10 +42,11 @@ pub(crate) fn is_file(name: &str) -> bool {
 }
 
 /// Reads a store's key without modifying anything. Returns `None` if the store is not encrypted.
-/// `has_layers` comes from the store's format.
+/// `has_layers` says whether the store's format allows compressed or encrypted files.
 ///
 /// # Errors
-/// Returns the rest of a sentence whose subject is the store.
+/// Returns a message for the operator, which continues a sentence that starts with "The store
+/// directory PATH".
 pub(crate) fn unlock(
     store: &Path,
     has_layers: bool,

@@ -1,13 +1,13 @@
 //! Encryption and compression, as layers between a log and its files. *On threads that may block.*
 //!
 //! A log sees the same offsets, lengths and bytes regardless of layers. A file's first bytes
-//! identify its layers. Compression sits above encryption.
+//! identify its layers. Content is compressed first, and then encrypted.
 //!
 //! | file | purpose |
 //! |---|---|
 //! | `encrypted` | the header of an encrypted file, and its stream cipher |
 //! | `keys` | the store's key, sealed with the configured key |
-//! | `packed` | the frames of a compressed segment |
+//! | `compressed` | the frames of a compressed segment |
 //! | `rewriting` | rewrites a file with different layers |
 //! | `spare_headers` | a copy of each encrypted segment's header, in a separate file |
 //! | `sweep` | the startup pass over an encrypted store's files |
@@ -107,7 +107,8 @@ impl<S: Stored> LogFile<S> {
             Some(length) => packed::read(self, length, offset, bytes)?,
             None => self.decrypted(offset, bytes)?,
         };
-        // The log would mistake an undecoded layer for corruption.
+        // If the content still starts with a layer's header, the file comes from another store.
+        // Fail, because the log would mistake those bytes for corruption.
         if offset == 0 && (Header::read(&content).is_some() || packed::is_head(&content)) {
             return Err(foreign());
         }
@@ -133,7 +134,8 @@ impl<S: Stored> LogFile<S> {
         self.packed.is_some()
     }
 
-    /// Encrypts the bytes for `offset`, giving what is stored at [`LogFile::stored_offset`].
+    /// Encrypts, in place, the content bytes at `offset`. The result belongs at
+    /// [`LogFile::stored_offset`] in the file.
     pub(super) fn encrypt(&self, offset: u32, bytes: &mut [u8]) {
         self.cipher
             .iter()
@@ -224,6 +226,8 @@ impl LogFile {
         if self.cipher.is_some() {
             let mut bytes = pieces.concat();
             let mut filled = Ok(());
+            // If this write erases a message, replace its zero padding with random bytes. Encrypted
+            // zeros would reveal the keystream, and so the erased message.
             refill_erased(&mut bytes, offset, |content| {
                 filled = encrypted::fill(content)
             });

@@ -6,9 +6,9 @@
 //! file:  head | table | frames | table | head
 //! ```
 //!
-//! A frame that would not shrink is stored uncompressed. Frames have no checksum, because their
-//! records do. A frame that fails to decompress reads as zeros, so only its records are lost. Files
-//! written by earlier versions lack the second table.
+//! A frame that would not shrink is stored uncompressed. Frames have no checksum, because the
+//! records in them have their own. A frame that fails to decompress reads as zeros, so only its
+//! records are lost. Files written by earlier versions lack the second table.
 
 use super::{LogFile, Stored};
 use snap::raw::{Decoder, Encoder, max_compress_len};
@@ -21,7 +21,7 @@ const FRAME_BYTES: u32 = 32 << 10;
 /// Size of each read and write while compressing a file.
 const SLICE_BYTES: u32 = 32 * FRAME_BYTES;
 /// Number of frames sampled to estimate the savings. A file stays uncompressed unless compression
-/// saves one [`GAIN_PART`]th of it.
+/// saves its size divided by [`MIN_GAIN_DIVISOR`].
 const SAMPLES: u32 = 8;
 const GAIN_PART: usize = 10;
 
@@ -71,13 +71,14 @@ fn read_frame_offsets(
     if are_possible(&places) {
         return Ok(places);
     }
+    // The first table is damaged, so try the copy at the end of the file.
     let end = u32::try_from(file.decrypted_length()?).unwrap_or(0);
     let spare = read(end.saturating_sub(HEAD_BYTES + table_bytes(length)))?;
     Ok(if are_possible(&spare) { spare } else { places })
 }
 
 /// Returns the uncompressed length of the file that begins with `start`, or `None` if it is not
-/// compressed.
+/// compressed. If `start` is damaged, the copy of the head at the end of the file is used.
 pub(super) fn content_length(start: &[u8], file: &LogFile<impl Stored>) -> io::Result<Option<u32>> {
     if is_unpacked(start) || is_head(start) {
         return Ok(length_in(start));
@@ -110,6 +111,7 @@ pub(super) fn read(
     {
         let packed =
             file.decrypted(place[0], place[1].saturating_sub(place[0]).min(FRAME_BYTES))?;
+        // A frame that has its full length was stored uncompressed.
         if packed.len() == frame.len() {
             frame.copy_from_slice(&packed);
         } else if Decoder::new().decompress(&packed, frame).is_err() {
@@ -159,6 +161,7 @@ pub(super) fn write(from: &LogFile, length: u32, to: &LogFile) -> io::Result<()>
     to.write_whole(0, &mut start)
 }
 
+/// Appends `frame` to `out`. The frame is compressed only if that makes it smaller.
 fn add_frame(encoder: &mut Encoder, frame: &[u8], out: &mut Vec<u8>) {
     let before = out.len();
     out.resize(before + max_compress_len(frame.len()), 0);

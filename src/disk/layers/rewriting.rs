@@ -1,8 +1,8 @@
-//! Rewrites a file with different layers: compresses or decompresses a segment, or encrypts a
-//! plaintext file.
+//! Rewrites a file with different layers (compression and encryption): it compresses or
+//! decompresses a segment, or encrypts a plaintext file.
 //!
-//! Invariant: the new file has the old one's content and mtime, and is durable before it replaces
-//! it. A crash therefore leaves one of the two, and a checkpoint matches either.
+//! Invariant: the new file has the same content and mtime as the old file, and is durable before
+//! the rename. A crash therefore leaves one of the two, and a checkpoint matches either.
 
 use super::{LogFile, Stored, packed, spare_headers};
 use crate::directory::StoreDirectory;
@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// The suffix of the temporary file during a rewrite.
 pub(crate) const UNFINISHED: &str = ".rewritten";
+/// Size of each read and write while copying a file.
 const SLICE_BYTES: u32 = 1 << 20;
 
 /// The path of the temporary file for `path`.
@@ -65,6 +66,7 @@ fn copy(to: &LogFile, read: impl Fn(u32) -> io::Result<Vec<u8>>) -> io::Result<(
     Ok(())
 }
 
+/// Atomically replaces the file at `path` with a new file, whose content `fill` writes.
 fn replace(
     store: &StoreDirectory,
     path: &Path,

@@ -1,8 +1,8 @@
-//! The file `NAME.id` next to an encrypted segment, which holds a spare copy of its header. *On
-//! threads that may block.*
+//! The file `NAME.id` next to an encrypted segment, which holds a spare copy of the segment's
+//! encryption header. *On threads that may block.*
 //!
-//! A file's key is derived from its header, and one bad sector would destroy both copies at the
-//! start of the file.
+//! A file's key is derived from its header. The file starts with two copies of the header, but one
+//! bad sector would destroy both.
 //!
 //! Invariant: nothing depends on a spare while the segment's own header is intact. A spare is
 //! therefore not fsynced, and failing to write it is not an error. Every start rewrites missing or
@@ -26,7 +26,7 @@ pub(crate) fn is_file(name: &str) -> bool {
     name.strip_suffix(ENDING).is_some_and(is_segment)
 }
 
-/// Whether `name` is a segment, including one that was set aside.
+/// Whether `name` is a segment, including one that was renamed because it is damaged.
 fn is_segment(name: &str) -> bool {
     let name = name.split_once(".damaged-").map_or(name, |(name, _)| name);
     FileNumber::parse(name).is_some_and(FileNumber::is_segment)
@@ -51,8 +51,8 @@ pub(super) fn find(file: &Path, stored: &impl Stored) -> io::Result<Option<Heade
     let Some(header) = read(file)? else {
         return Ok(None);
     };
-    // A crash leaves zeros in a file that was never written. There is nothing to decrypt in that
-    // case.
+    // A crash can leave a file that was never written full of zeros. Such a file has nothing to
+    // decrypt, so the spare is returned only if some byte is nonzero.
     for offset in (HEADER_BYTES..u32::MAX).step_by(SLICE_BYTES as usize) {
         match stored.read_range(offset, SLICE_BYTES)? {
             slice if slice.is_empty() => break,

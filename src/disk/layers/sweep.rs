@@ -1,7 +1,8 @@
 //! Checks every file of an encrypted store. *At startup.*
 //!
 //! Encrypts files that predate the store's first key, and files copied in from an unencrypted
-//! store. Restores a segment's header from its spare, or the spare from the header.
+//! store. Restores a segment's encryption header from its spare (a copy in a separate file), or the
+//! spare from the header.
 //!
 //! Invariant: once a store is encrypted, a file that cannot be read or written here does not
 //! prevent startup. Its stream reports the error.
@@ -45,8 +46,8 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
             has_plain |= repair_header(path, logger).unwrap_or(false);
             progress::advance();
         }
-        // Take all of the directory's files, since damage may hide that the others are plaintext
-        // too.
+        // If one file is plaintext, queue all files of the directory, because a damaged plaintext
+        // file may not be recognisable as such.
         plain.extend(files.into_iter().filter(|_| has_plain));
     }
     if plain.is_empty() && !is_first_key {

@@ -132,8 +132,8 @@ pub struct Checked {
     pub opened: Option<Opened>,
     /// Descriptions of lost or damaged data.
     pub faults: Vec<String>,
-    /// Describes a possible loss from a power cut with `durability: written`, if the stream has not
-    /// yet skipped the affected sequences.
+    /// Describes messages that a power cut may have lost under `durability: written`. Set only
+    /// while the stream has not yet skipped past the affected sequences.
     pub unflushed_end: Option<String>,
     /// Harmless findings, such as the leftovers of a crash.
     notes: Vec<String>,
@@ -158,6 +158,7 @@ impl Files<'_> {
     }
 }
 
+/// Opens one log without changing its files, and collects the findings.
 pub fn check_log(mut found: Found, of: Files<'_>) -> Checked {
     of.replay.lengthen(of.store, of.path, &mut found.files);
     let mut checked = Checked::default();
@@ -264,7 +265,7 @@ impl Checked {
                     self.notes.push(note);
                 }
             }
-            // The report already names the files that would be set aside.
+            // The `DamageReport` already names the files that would be set aside.
             _ => {}
         }
         Ok(Bytes::new())
@@ -277,7 +278,7 @@ impl Checked {
         })
     }
 
-    /// Compares the checkpoint with the opened stream, if it describes the same files.
+    /// Compares the checkpoint with the opened stream, if the checkpoint describes the same files.
     fn compare(
         &mut self,
         of: Files<'_>,

@@ -40,12 +40,13 @@ impl Tally {
     /// Adds a message to the totals and the digest. Returns the message count.
     pub fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
         let parts = [message.subject.as_bytes(), message.headers, message.payload];
-        // Digests are compared only within one process, so the per-process key suffices.
+        // `KeyedHasher::default()` uses a key that differs between processes. That is fine, because
+        // digests are compared only within one process.
         self.digest = Keyed::default().hash_one((self.digest, sequence, message.time, parts));
         self.count(sequence, message)
     }
 
-    /// Counts a message without updating the digest.
+    /// Counts a message without updating the digest. Returns the message count.
     pub fn count(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
         self.first.get_or_insert(sequence);
         self.bytes += Storage::File.message_bytes(message);
@@ -60,6 +61,7 @@ pub fn read_messages(
     files: Files<'_>,
     each: &mut EachMessage<'_>,
 ) -> Result<u64, Failure> {
+    // Counts down with each message that is read. Those that remain at the end are damaged.
     let mut missing = log.state().messages;
     let mut last = 0;
     for (file, length) in log.files_with_messages() {

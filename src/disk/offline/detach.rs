@@ -1,8 +1,9 @@
 //! `trunkline store detach DIR`: converts a clustered server's store into a standalone one. *In a
 //! separate process.*
 //!
-//! The store's server name is replaced first, so that no server can start on it. Then each replica
-//! becomes a plain stream, the WALs and `$RAFT` are removed, and the format is updated.
+//! First, the server name recorded in the store is replaced with a marker, so that no server can
+//! start on a half-converted store. Then each replica becomes a plain stream, the WALs and `$RAFT`
+//! are removed, and the format is updated.
 //!
 //! Invariant: the command can be rerun after being killed at any step.
 
@@ -84,15 +85,16 @@ fn detach_all(
     for path in paths {
         store.remove(&path).map_err(failure(&path))?;
     }
-    // Leave an operator's own files in place. Startup reports them.
+    // `remove_dir` fails on a non-empty directory, which leaves an operator's own files in place.
+    // Startup reports them.
     let internal = store.of_account(RAFT_ACCOUNT);
     let _ = fs::remove_dir(internal.join("streams")).and_then(|()| fs::remove_dir(internal));
     sync(root)?;
     Ok(is_whole)
 }
 
-/// Sets aside any copy that the cluster did not use, in favour of the replica with the same name.
-/// After detaching, the two would be indistinguishable.
+/// Sets aside any copy of a stream that the cluster did not use, if a replica with the same name
+/// exists. After detaching, the two would be indistinguishable.
 fn set_left_out_copies_aside(
     store: &StoreDirectory,
     streams: Vec<Found>,
@@ -143,7 +145,7 @@ fn detach_stream(
     logger: &Logger,
 ) -> Result<(bool, String), String> {
     let path = store.of(&found.directory);
-    // The checkpoint holds the replica's configuration.
+    // Remove the checkpoint, because it holds the replica's configuration.
     match fs::remove_file(path.join(CHECKPOINT)) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(failure(&path)(error)),
         _ => found
@@ -216,6 +218,7 @@ pub(super) fn run_file_ops(store: &StoreDirectory, log: &mut Log, logger: &Logge
                 log.completed(ticket, result);
             }
         }
+        // Returns `None` if an operation has failed.
         has_worked = (!has_failed).then_some(true)?;
     }
 }

@@ -1,12 +1,13 @@
 //! `trunkline store downgrade DIR`: converts a store for an earlier release. *In a separate
 //! process.*
 //!
-//! Commit batches are written to their segments, and each member gets its own Raft log. Then the
-//! WALs are removed atomically, streams get the end marks of a clean shutdown, and the features
-//! unknown to the target release are removed.
+//! First, the commit batches in the WALs are written to their segments, and each member (this
+//! server's state in one Raft group) gets its own Raft log. Then the WALs are removed atomically,
+//! and each stream gets an end mark (a file that records where its log ends), as in a clean
+//! shutdown. Finally, the store's format drops the features that the target release does not know.
 //!
-//! Invariant: a Raft log is replaced only while a WAL still has its member. After a kill at any
-//! step, this version can therefore still start, and the command can be rerun.
+//! Invariant: a Raft log is replaced only while a WAL still holds the same member's state. After a
+//! kill at any step, this version can therefore still start, and the command can be rerun.
 
 use super::check::{Files, check_log};
 use super::copying::{failure, list_all_or_fail, random};
@@ -32,11 +33,11 @@ use trunkline_wal::Member;
 /// The release that must be able to open the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// 0.3
+    /// Release 0.3.
     WithoutWal,
-    /// 0.4
+    /// Release 0.4.
     WithoutEarlyLogs,
-    /// 0.5 and 0.6
+    /// Releases 0.5 and 0.6.
     WithoutUnsyncedBatches,
 }
 
@@ -92,7 +93,8 @@ pub fn run(
     Ok(is_whole)
 }
 
-/// Rejects a store with a consumer that orders by key, whose state earlier versions cannot read.
+/// Rejects a store with a consumer that orders by key, because release 0.3 cannot read such a
+/// consumer's state.
 fn reject_key_order(store: &StoreDirectory) -> Result<(), String> {
     let root = store.path();
     let replay = &Replay::read(store)?;
@@ -156,7 +158,7 @@ fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
 }
 
 /// Writes the end marks that are missing after a crash. Earlier releases accept unsynced batches
-/// only if a later batch or an end mark shows that they are durable.
+/// only if a later batch or an end mark shows that those batches are durable.
 fn mark_ends(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
     if !store.has_unsynced_batches() {
         return Ok(());
@@ -185,8 +187,8 @@ fn chown_to_store_owner(store: &StoreDirectory, path: &Path) -> Result<(), Strin
     Ok(())
 }
 
-/// Writes one Raft log per member, and removes all others. Returns whether all members were
-/// consistent.
+/// Writes one Raft log per member, and removes all other Raft logs. Returns whether all members
+/// were consistent.
 fn write_raft_logs(
     store: &StoreDirectory,
     members: &BTreeMap<u64, Member>,
@@ -199,6 +201,7 @@ fn write_raft_logs(
     }
     let old = raft_logs::read_all(store, &Replay::default());
     let old = old.map_err(|(path, error)| failure(&path)(error))?;
+    // Whether the stream already has a Raft log with the same content as its member in the WAL.
     let is_current = |stream: u64| {
         let member = old.get(&stream).and_then(Option::as_ref);
         member.is_some() && member == members.get(&stream)

@@ -1,8 +1,8 @@
 //! `trunkline store repair DIR`: rewrites each damaged stream with everything that is still intact.
 //! *In a separate process.*
 //!
-//! Unlike startup recovery, it also reads files that lost their header or were set aside, and can
-//! take the configuration from the checkpoint.
+//! Unlike startup recovery, this command also salvages messages from files that lost their header
+//! or were set aside (renamed as damaged), and can take the configuration from the checkpoint.
 //!
 //! Invariants:
 //!
@@ -34,7 +34,8 @@ struct DamagedStream {
     opened: Opened,
     salvage: Salvage,
     checkpoint: Option<Checkpoint>,
-    /// Whether the checkpoint matches exactly these files, in which case its states are the latest.
+    /// Whether the checkpoint matches exactly these files, in which case the checkpoint has the
+    /// latest states (configuration and consumers).
     does_it_fit: bool,
 }
 
@@ -86,7 +87,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
     Ok(left == 0)
 }
 
-/// Repairs one stream, and returns its report lines, which are empty if it needs no repair. `shown`
+/// Repairs one stream, and returns its report lines, which are empty if it needs no repair. `label`
 /// is the stream's name in the report.
 fn repair(
     store: &StoreDirectory,
@@ -157,7 +158,8 @@ fn free_name(stream: &Path) -> PathBuf {
 }
 
 impl DamagedStream {
-    /// Returns `None` if the stream needs no repair.
+    /// Checks the stream, and reads what can be salvaged. Returns `None` if the stream needs no
+    /// repair.
     fn find(found: Found, files: Files<'_>) -> Result<Option<DamagedStream>, Failure> {
         let checkpoint = read_checkpoint(files.store, &found.directory);
         let does_it_fit = checkpoint
@@ -181,7 +183,8 @@ impl DamagedStream {
             let bytes = files.read(&name, 0, u32::MAX);
             salvage.add(&bytes.map_err(failure(&files.path.join(name)))?);
         }
-        // Unresolved earlier damage does not count, because only a user can resolve it.
+        // Unresolved earlier damage adds exactly one entry to `problems`. That entry is ignored,
+        // because only a user can resolve it.
         let is_good = faults.len() == usize::from(has_open_damage(&opened.states));
         let own = DamagedStream {
             opened,
@@ -280,6 +283,8 @@ impl DamagedStream {
         for (sequence, message) in waiting {
             add(sequence, &message)?;
         }
+        // The lost ranges are those that the log is missing, minus the salvaged messages and the
+        // ranges that were removed anyway.
         let mut lost = Vec::new();
         let mut found = salvaged().map(|(sequence, _)| sequence).peekable();
         let ranges = self

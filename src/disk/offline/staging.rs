@@ -78,10 +78,12 @@ pub fn check_movable(parent: &Path) -> Result<(), String> {
     }
 }
 
-/// Cleans up after a kill. A leftover exchange directory holds either the old store, which is
-/// renamed to its final name, or a new one that no server has used, which is removed.
+/// Cleans up after a killed command. A leftover `.exchanging` directory holds one of two things. If
+/// it is the old store, it is renamed to its backup name. If it is a new store that no server has
+/// used, it is removed.
 pub fn settle(parent: &Path) -> Result<(), String> {
     if parent.join(UNFINISHED).is_dir() {
+        // Dropping a `Staging` removes its directory.
         drop(Staging::create(parent)?);
     }
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
@@ -102,8 +104,8 @@ pub fn settle(parent: &Path) -> Result<(), String> {
             directory::is_store(&path)
         };
         let settled = if is_unused {
-            // Move it away atomically, so that another kill cannot leave part of it under this
-            // name.
+            // Move the store into the staging directory, which is removed on drop. The rename is
+            // atomic, so another kill cannot leave a partial store under this name.
             fs::rename(&path, parent.join(UNFINISHED).join(STORE))
         } else {
             fs::rename(&path, parent.join(kept))
@@ -114,6 +116,8 @@ pub fn settle(parent: &Path) -> Result<(), String> {
 }
 
 impl Staging {
+    /// Creates and locks the staging directory in `parent`, and removes any store that an earlier
+    /// run left in it.
     pub fn create(parent: &Path) -> Result<Staging, String> {
         let path = parent.join(UNFINISHED);
         let failed = failure(&path);
@@ -174,8 +178,9 @@ impl Staging {
         })
     }
 
-    /// Syncs the new store. If root wrote it, it gets the owner of the directory that it replaces,
-    /// or else of the parent directory, which is the server's user.
+    /// Syncs the new store. When running as root, first gives the store to the server's user. That
+    /// user is taken to be the owner of the store that is being replaced, or else of the parent
+    /// directory.
     pub fn make_durable(&self) -> Result<(), String> {
         let root = self.path.join(STORE);
         let durable = || -> io::Result<()> {
@@ -197,8 +202,8 @@ impl Staging {
         Ok(root)
     }
 
-    /// Replaces the old store, written by `brand`, with the new one. Returns the old store's new
-    /// path.
+    /// Replaces the old store with the new one, and returns the old store's backup path.
+    /// `old_server_kind` names the program that wrote the old store, and becomes part of that path.
     pub fn swap(&self, brand: &str) -> Result<PathBuf, String> {
         let root = self.parent.join(STORE);
         let new = self.path.join(STORE);
@@ -276,7 +281,8 @@ impl Fingerprint {
         all
     }
 
-    /// Skips unreadable entries, which the readers report later.
+    /// Adds the files under `directory`, descending at most `depth` levels. Skips unreadable
+    /// entries, which are reported later, when the store is read.
     fn add(&mut self, directory: &Path, depth: usize) {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let path = entry.path();

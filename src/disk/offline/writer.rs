@@ -48,7 +48,8 @@ impl<'a> StreamWriter<'a> {
         }
     }
 
-    /// Writes what `save` adds to the log, and closes it. Returns the stream's directory.
+    /// Lets `save` add its final changes to the log, writes them, and closes the log. Returns the
+    /// stream's directory.
     pub fn finish_with(&mut self, save: impl FnOnce(&mut Log)) -> Result<PathBuf, Failure> {
         save(&mut self.log);
         self.work(false)?;
@@ -67,7 +68,8 @@ impl<'a> StreamWriter<'a> {
             let mut failed = None;
             self.log.take_orders(&mut orders);
             if is_end && self.log.wants_checkpoint() {
-                // Without a memo, the server rebuilds ids, lifetimes and schedules from the
+                // The empty callback omits the state that a running stream derives from its
+                // messages. The server then rebuilds message ids, lifetimes and schedules from the
                 // messages.
                 self.log.checkpointer().write(&mut |_, _| {});
                 self.log.take_orders(&mut orders);

@@ -1,4 +1,5 @@
-//! The byte ranges that segments may be missing, and writing them back. *At startup.*
+//! Collects the extents (byte ranges) that a crash may have kept from reaching their segments, and
+//! writes them back. *At startup.*
 
 use super::journal_format::{Anchor, JournalEntry};
 use std::collections::BTreeMap;
@@ -11,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use trunkline_os::progress;
 
-/// Number of bytes before an extent that identify its file: the end of a commit record, including
-/// its checksum.
+/// Length of an extent's anchor: the bytes just before the extent, which identify the file that it
+/// belongs to. They are the end of a commit record, including its checksum.
 pub(super) const ANCHOR_BYTES: u32 = 40;
 
 /// Maximum number of threads that fsync segments in parallel. Each gets at least
@@ -28,7 +29,8 @@ pub(super) struct Extents(pub(super) BTreeMap<Vec<u8>, Vec<Extent>>);
 #[derive(Debug)]
 pub(super) struct Extent {
     pub(super) offset: u32,
-    /// Set only for extents from a journal.
+    /// Identifies the file that the extent belongs to. Set only for extents from the journal of
+    /// earlier formats.
     pub(super) anchor: Option<Anchor>,
     pub(super) data: Vec<u8>,
 }
@@ -86,8 +88,9 @@ pub(super) fn path_in(store: &Path, name: &[u8]) -> PathBuf {
     store.join(OsStr::from_bytes(name))
 }
 
-/// Writes the extents even if the file appears to contain them. After a failed writeback, Linux
-/// marks the pages clean, and may have reported the error to another descriptor.
+/// Writes the extents and fsyncs the file, even if it appears to contain them already. After a
+/// failed writeback, Linux marks the pages clean, and may have reported the error to another
+/// descriptor.
 fn apply(path: &Path, extents: &[Extent]) -> io::Result<()> {
     let file = match OpenOptions::new().write(true).open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return sync_removal(path),

@@ -1,5 +1,7 @@
-//! Reads `%journal`, where formats 3 to 10 keep the latest small commit batches of all streams. *At
-//! startup, and in the store commands.*
+//! Reads `%journal`, where formats 3 to 10 keep the latest small commit batches of all streams. The
+//! file has two halves, which are reused in turn. Its entries become extents (byte ranges of
+//! segments). An extent's anchor identifies its segment by file identity and by a checksum of the
+//! preceding bytes. *At startup, and in the store commands.*
 
 use super::extents::{ANCHOR_BYTES, Extent, Extents, path_in};
 use super::journal_format::{Anchor, HALF_BYTES, Head};
@@ -13,8 +15,8 @@ use trunkline_base::cold::SortCold;
 /// The file's name in the store's directory. It cannot collide with an account's directory.
 pub(crate) const NAME: &str = "%journal";
 
-/// Returns the extents that segments may be missing. The reasons for any unusable extents are added
-/// to `faults`.
+/// Returns the extents that must be written back to their segments. For each unusable extent, the
+/// reason is added to `problems`.
 pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Failure> {
     let path = store.join(NAME);
     let mut bytes = Vec::new();
@@ -31,7 +33,8 @@ pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Fa
     let is_original = heads.any(|head| Some(head.identity) == identity);
     let (mut extents, is_damaged) = parse(&bytes);
     if is_damaged {
-        // An anchor may be among the missing data. The logs detect and report their own gaps.
+        // Skip the anchor checks, because the bytes that an anchor covers may be among the missing
+        // data. The logs detect and report their own gaps.
         faults.push("the journal is damaged: the last messages may be lost".to_owned());
         return Ok(extents);
     }
@@ -51,7 +54,7 @@ pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Fa
     Ok(extents)
 }
 
-/// Returns the extents of both halves, and whether any are missing.
+/// Returns the extents of both halves of the journal, and whether the journal is damaged.
 fn parse(bytes: &[u8]) -> (Extents, bool) {
     let mut halves = Vec::new();
     let mut is_damaged = false;
@@ -64,6 +67,7 @@ fn parse(bytes: &[u8]) -> (Extents, bool) {
     halves.sort_cold_by_key(|(head, _)| head.epoch);
     let mut all = Extents::default();
     for (head, half) in halves {
+        // `read` returns `true` if a batch is missing.
         is_damaged |= head.read(half, |entry| {
             let path = path_in(Path::new(""), entry.path);
             let mut parts = path.components();
@@ -76,8 +80,9 @@ fn parse(bytes: &[u8]) -> (Extents, bool) {
     (all, is_damaged)
 }
 
-/// Counts the extents that continue the file, which an operator may have restored from a backup. In
-/// a copy of the whole store, `is_original` is false, and only the content can be compared.
+/// Counts the leading extents whose anchors match the segment file. A mismatch can mean that an
+/// operator has restored the file from a backup. In a copy of the whole store, `is_original` is
+/// false, and only the content can be compared.
 fn count_fitting(segment: &Path, extents: &[Extent], is_original: bool) -> io::Result<usize> {
     let file = match File::open(segment) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -91,6 +96,7 @@ fn count_fitting(segment: &Path, extents: &[Extent], is_original: bool) -> io::R
     };
     let identity = identity(&file.metadata()?);
     for (count, extent) in extents.iter().enumerate() {
+        // Read the bytes that precede the extent.
         let before = extent.offset.saturating_sub(ANCHOR_BYTES);
         let before = work::read(&file, before, ANCHOR_BYTES)?;
         let fits = |anchor: Anchor| {

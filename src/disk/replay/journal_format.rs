@@ -74,6 +74,7 @@ impl Head {
             salt: u64_at(bytes, 16)?,
             identity: u32_at(bytes, 24)?,
         };
+        // Re-encoding the header checks both the magic and the CRC.
         bytes.starts_with(&head.to_bytes()).then_some(head)
     }
 
@@ -90,6 +91,8 @@ impl Head {
     pub(super) fn read<'a>(self, half: &'a [u8], mut take: impl FnMut(JournalEntry<'a>)) -> bool {
         let mut end = BLOCK;
         let mut has_gap = false;
+        // Every batch starts with the salt, so searching for the salt also finds the batches after
+        // a damaged one.
         for at in memchr::memmem::find_iter(half, &self.salt.to_le_bytes()) {
             let Some(mut entries) = self.batch_at(half, at).filter(|_| at >= end) else {
                 continue;
@@ -105,6 +108,7 @@ impl Head {
         has_gap
     }
 
+    /// Returns the entries of the batch at `offset`, or `None` if no valid batch starts there.
     fn batch_at(self, half: &[u8], at: usize) -> Option<&[u8]> {
         let length = u32_at(half, at + 8)? as usize;
         let entries = half.get(at + BATCH_HEAD_BYTES..)?.get(..length)?;

@@ -1,9 +1,11 @@
 //! Handles streams whose last messages may have been lost with a damaged or missing WAL, or in a
 //! power cut before their fsync. *At startup, and in the store commands.*
 //!
-//! The number of messages that such a stream acknowledged is unknown, but bounded. The stream gets
-//! an end mark that far beyond its last message. Its log then reports the sequences in between as
-//! lost, and never reuses them. After a power cut, the stream does both itself.
+//! The number of acknowledged messages that such a stream has lost is unknown, but at most
+//! `DEFERRED_MESSAGES_MAX`. The stream therefore gets an end mark (a file that records where its
+//! log ends) that many sequences beyond its last message. Its log then reports the sequences in
+//! between as lost, and never reuses them. After a power cut, the stream reports and skips those
+//! sequences itself.
 
 use super::{Failure, Replay};
 use crate::directory::{CHECKPOINT, Found, StoreDirectory};
@@ -26,6 +28,7 @@ const _: () = assert!(DEFERRED_MESSAGES_MAX <= trunkline_log::EARLY_SEQUENCES_MA
 pub(super) struct Loss {
     stream: PathBuf,
     end_mark: Vec<u8>,
+    /// `true` if a damaged WAL caused the loss, and `false` if a power cut did.
     is_damage: bool,
 }
 
@@ -33,7 +36,8 @@ impl Loss {
     pub(super) fn make_durable(&self) -> Result<(), Failure> {
         let path = self.stream.join(FileNumber::END_MARK.name());
         let write = || {
-            // With a checkpoint, the stream would not report the loss until its first use.
+            // Remove the checkpoint. With it, the stream would not report the loss until its first
+            // use.
             remove_file(&self.stream.join(CHECKPOINT))?;
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(false).mode(0o600);
@@ -74,7 +78,8 @@ impl Replay {
                 continue;
             }
             let opened = self.open_read_only(store, &path, &found)?;
-            // A replica refetches its messages from its group, and a mirror from its origin.
+            // Only a stream that assigns its own sequences needs the mark. A replica refetches its
+            // messages from its group, and a mirror from the stream that it copies.
             let gives_sequences = Applied::among(&opened.states).is_none()
                 && Entry::read(&opened.states).is_some_and(|it| it.config.mirror.is_none());
             let end_mark = opened

@@ -1,5 +1,5 @@
-//! Crash recovery: writes to the segments what they are missing, and finds a server's Raft members.
-//! *At startup, and in the store commands.*
+//! Crash recovery: writes missing extents (byte ranges) from the WALs back to the segments, and
+//! finds the server's Raft members. *At startup, and in the store commands.*
 //!
 //! | file | purpose |
 //! |---|---|
@@ -8,8 +8,9 @@
 //! | `losses` | handles streams that may have lost messages with a WAL |
 //! | `extents` | collects each segment's byte ranges, and writes them back |
 //!
-//! Invariant: a commit batch is replayed only until the WALs' marker advances. No stream is opened
-//! before that, so a replay never undoes a later change.
+//! Invariant: a commit batch is replayed only until the WAL directory's marker is advanced past the
+//! run that wrote the batch. No stream is opened before the marker is advanced, so a replay never
+//! undoes a later change.
 
 mod extents;
 pub(crate) mod journal;
@@ -41,7 +42,7 @@ pub(crate) type Failure = (PathBuf, io::Error);
 #[derive(Debug, Default)]
 pub struct Replay {
     store: PathBuf,
-    /// The bytes in the form in which the segments store them.
+    /// The extents to write back, in their on-disk form (encrypted if the segment is).
     extents: Extents,
     /// Segments that were removed while the WAL still had bytes for them.
     removed: Vec<PathBuf>,
@@ -52,13 +53,14 @@ pub struct Replay {
     has_unused_extents: bool,
     journal_faults: Vec<String>,
     wal_faults: Vec<String>,
+    /// The WALs that are expected to exist, according to the store's sentinel files.
     witnesses: Vec<WalId>,
     losses: Vec<Loss>,
     loss_reports: Vec<String>,
 }
 
-/// Writes to the segments what they may be missing, and returns the members. After an error, no
-/// stream may be opened, because it could lack acknowledged messages.
+/// Writes the missing extents back to the segments, and returns the Raft members found in the WALs.
+/// After an error, no stream may be opened, because it could lack acknowledged messages.
 pub(crate) fn replay(
     store: &StoreDirectory,
     logger: &Logger,
@@ -71,8 +73,8 @@ pub(crate) fn replay(
 }
 
 /// Collects any pending writeback error. The kernel reports a failed write to the file system once,
-/// however old it is. It may stem from an fsync during which the server was killed, so the page
-/// cache is not trusted in that case.
+/// however old it is. The error may stem from an fsync during which the server was killed. So if
+/// there is an error, the page cache is not trusted.
 fn take_earlier_error(store: &Path, logger: &Logger) -> io::Result<()> {
     // A store without subdirectories holds no data.
     if !fs::read_dir(store)?.flatten().any(|it| it.path().is_dir()) {
@@ -108,8 +110,8 @@ fn relative<'a>(store: &Path, path: &'a Path) -> &'a [u8] {
     relative.as_os_str().as_bytes()
 }
 
-/// Whether the segment's stream directory exists. A log may remove segments that have extents, but
-/// its directory is removed only when none remain.
+/// Whether the segment's stream directory exists. A log may remove a segment that still has
+/// extents, but the stream's directory is removed only when no extents remain.
 fn has_stream(segment: &Path) -> io::Result<bool> {
     segment.parent().map_or(Ok(false), Path::try_exists)
 }
@@ -141,7 +143,8 @@ impl Replay {
             .chain(&self.loss_reports)
     }
 
-    /// Writes to the segments what they may be missing.
+    /// Writes the missing extents back to the segments, and then retires them so that they are not
+    /// replayed again.
     pub(crate) fn perform(
         &mut self,
         store: &StoreDirectory,
@@ -154,7 +157,8 @@ impl Replay {
         let root = store.path();
         self.directory.clear_remains();
         if !self.wal.spare.is_empty() && reserve::is_low(root) {
-            // If this fails, the next steps fail only if they need the space.
+            // Free some space. An error is ignored, because the next steps may succeed without that
+            // space.
             let _ = self.directory.vacate(&self.wal.spare);
             let listed = WalDirectory::list(root);
             self.directory = listed.map_err(|error| (root.join(DIRECTORY), error))?;
@@ -181,8 +185,8 @@ impl Replay {
         File::open(&self.store)?.sync_all()
     }
 
-    /// Prevents later starts from replaying the extents again. After that, only members need the
-    /// WAL files.
+    /// Prevents later starts from replaying the extents again. After that, only Raft members need
+    /// the WAL files.
     fn retire_extents(&mut self, store: &StoreDirectory, logger: &Logger) -> io::Result<()> {
         let is_wanted = if store.is_replicated() {
             // The other servers still have whatever a member lost.

@@ -60,9 +60,10 @@ impl Replay {
         Ok(())
     }
 
-    /// Adds an extent if it continues its segment, and returns whether it does. An operator may
-    /// have restored the segment from a backup. In a copy of the whole store, only the content can
-    /// be compared.
+    /// Adds an extent (a byte range from the WAL) if it belongs to the current segment file, and
+    /// returns whether it does. It may not, because an operator may have restored the segment from
+    /// a backup. The check compares the file's identity and the anchor (the bytes that precede the
+    /// extent). In a copy of the whole store, only the anchor can be compared.
     fn add_extent(
         &mut self,
         store: &StoreDirectory,
@@ -77,8 +78,8 @@ impl Replay {
             file => file?,
         };
         let is_same = identity(&segment.metadata()?) == extent.anchor.identity;
-        // The preceding bytes may be among the missing data. The log detects and reports its own
-        // gaps.
+        // If the WAL is damaged, the anchor's bytes may be among the missing data, so they are not
+        // compared. The log detects and reports its own gaps.
         let may_have_gap = self.wal.damage.iter().any(|damage| {
             let streams = damage.streams.as_ref();
             streams.is_none_or(|streams| streams.contains(&extent.directory.number))

@@ -19,7 +19,7 @@ use trunkline_log::FileError;
 use trunkline_os::progress;
 use trunkline_wal::{Chore, ChoreId, DIRECTORY, FileName};
 
-/// A chore queued for a worker.
+/// A WAL's background job, queued for a worker.
 #[derive(Debug)]
 pub(crate) struct ChoreJob {
     pub(crate) shard: ShardId,
@@ -31,7 +31,7 @@ pub(crate) struct ChoreJob {
     pub(super) is_last: bool,
 }
 
-/// The result of a chore, for [`super::WalWriter::chore_done`].
+/// The result of a background job, for [`super::WalWriter::chore_done`].
 #[derive(Debug)]
 pub struct ChoreDone {
     pub(super) id: ChoreId,
@@ -47,6 +47,7 @@ impl ChoreJob {
     pub(crate) fn perform(self, disk: &Disk) -> ChoreDone {
         let store = &disk.store;
         let root = disk.store.path();
+        // Set by `WalJob::Create`.
         let mut made = None;
         let result = match &self.chore {
             Chore::Make {
@@ -72,7 +73,8 @@ impl ChoreJob {
                 } else if disk.space.room() > file.bytes() {
                     make().inspect_err(|error| disk.report(&path, error))
                 } else {
-                    // The attempt would briefly take the last free space from other writes.
+                    // The file is optional and does not fit. Trying to create it would briefly take
+                    // the last free space from other writes.
                     Err(ErrorKind::StorageFull.into())
                 }
             }
@@ -91,7 +93,9 @@ impl ChoreJob {
             Chore::Remove(name) => {
                 let path = path_of(root, *name);
                 if let Some(open) = self.file.filter(|_| name.is_early_log()) {
-                    // The kernel may have written back a message that has since been erased.
+                    // Zero the early log (the part of the WAL that is written without fsync) before
+                    // removing it. The kernel may have written a message to disk that has since
+                    // been erased.
                     let _ = open.zero_used();
                 }
                 disk.attempt(&path, || {
@@ -138,7 +142,7 @@ impl ChoreJob {
     }
 }
 
-/// Creates the WAL directory before this process's first file.
+/// Creates the WAL directory, unless this process has already done so.
 fn create_directory(disk: &Disk) -> io::Result<()> {
     let is_there = disk.has_wal_directory.lock();
     let mut is_there = is_there.unwrap_or_else(PoisonError::into_inner);

@@ -1,9 +1,9 @@
 //! The directory `%wal`. *At startup, and on threads that may block.*
 //!
-//! Besides the WAL files, it contains the *marker*, an empty file named `run-RUN-IDENTITY`. All
-//! commit batches of runs before `RUN` are in the segments. `IDENTITY` is the marker's own file
-//! identity, which distinguishes a store from its copies. The marker is updated by a rename, which
-//! needs no free space.
+//! Besides the WAL files, it contains the *marker*, an empty file named `run-RUN-IDENTITY`. A run
+//! is one lifetime of the server process. All commit batches of runs before `RUN` are in the
+//! segments. `IDENTITY` is the marker's own file identity, which distinguishes a store from its
+//! copies. The marker is updated by a rename, which needs no free space.
 
 use super::witness;
 use crate::removal::{self, DELETED};
@@ -50,7 +50,7 @@ pub(crate) fn path_of(store: &Path, file: FileName) -> PathBuf {
     store.join(DIRECTORY).join(file.to_string())
 }
 
-/// Executes a [`trunkline_wal::Chore::Shorten`].
+/// Executes a `WalJob::TruncateEarlyLog`, by cutting off the file's last block.
 pub(crate) fn shorten(store: &Path, early_log: FileName) -> io::Result<()> {
     let file = File::options()
         .write(true)
@@ -58,7 +58,8 @@ pub(crate) fn shorten(store: &Path, early_log: FileName) -> io::Result<()> {
     file.set_len(early_log.bytes() - BLOCK as u64)
 }
 
-/// Whether an entry of the store is the WAL directory, its remains after a removal, or a witness.
+/// Whether an entry of the store is the WAL directory, its remains after a removal, or a WAL's
+/// sentinel file.
 pub(crate) fn is_entry(name: &str) -> bool {
     name.strip_suffix(DELETED).unwrap_or(name) == DIRECTORY || witness::parse(name).is_some()
 }
@@ -147,8 +148,10 @@ impl WalDirectory {
                 content.extend_from_slice(&slice);
                 continue;
             }
+            // The large read failed, so read block by block to lose as little as possible.
             for at in (start..start + bytes).step_by(BLOCK) {
                 let read = || work::read(&file, at, block);
+                // Retry until a read succeeds, up to `READ_ATTEMPTS` in total.
                 match (1..READ_ATTEMPTS).fold(read(), |last, _| last.or_else(|_| read())) {
                     Ok(slice) => content.extend_from_slice(&slice),
                     Err(error) if error.raw_os_error() == Some(libc::EIO) => {
@@ -167,6 +170,7 @@ impl WalDirectory {
         let file = File::open(self.path.join(name.to_string()));
         // A file that cannot be opened is reported by its read.
         let error = file.ok().and_then(|file| file.sync_data().err());
+        // A file system that is read-only or does not support fsync does not count as a failure.
         error.is_none_or(|it| {
             matches!(
                 it.kind(),
@@ -175,7 +179,8 @@ impl WalDirectory {
         })
     }
 
-    /// Frees the space of files that hold nothing needed.
+    /// Frees the space of the `unneeded` files in two steps: renames each one to its vacated name,
+    /// and then truncates it to zero.
     pub(crate) fn vacate(&self, spare: &[FileName]) -> io::Result<()> {
         let path = |name: FileName| self.path.join(name.to_string());
         for name in spare {
@@ -220,8 +225,8 @@ impl WalDirectory {
         if !self.path.is_symlink() && self.path.metadata()?.dev() == store.metadata()?.dev() {
             return removal::remove(&self.path);
         }
-        // Keep an operator's symlink or mount point. There, advancing the marker is the atomic
-        // step.
+        // The directory is an operator's symlink or mount point, so it must stay. Advancing the
+        // marker past all files serves as the atomic step instead.
         let next_runs = self.files.iter().map(|name| name.run.saturating_add(1));
         self.mark(next_runs.fold(self.run(), u64::max))?;
         for name in &self.files {

@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 use trunkline_os::progress;
 use trunkline_wal::{BLANK_FILE_HEAD, BLOCK, EARLY_LOG_USUAL_HALF_BYTES};
 
-/// Size of each write of zeros. Batches may queue in the disk behind each one.
+/// Size of each write of zeros. It is limited because WAL batches may queue in the disk behind such
+/// a write.
 const ZEROS_BYTES: usize = 256 << 10;
 
 /// The magic numbers of ext4 and XFS, which are known to flush a direct `O_DSYNC` write only once.
@@ -36,6 +37,8 @@ pub struct WalFile {
     /// Whether the file is open with `O_DIRECT` and `O_DSYNC`. Otherwise a write needs an fsync.
     is_direct: bool,
     path: PathBuf,
+    /// The inode number, used to detect that the file was removed or replaced. `None` if that check
+    /// is skipped.
     inode: Option<u64>,
 }
 
@@ -45,8 +48,8 @@ impl WalFile {
         WalFile::make_with(path, bytes, true)
     }
 
-    /// Like `make`. Unless `is_prewritten`, the space is only allocated, where direct writes can
-    /// use that.
+    /// Like `create`, but if `is_prewritten` is false and the file supports direct writes, the
+    /// space is only allocated instead of being filled with zeros.
     pub(super) fn make_with(path: &Path, bytes: u64, is_prewritten: bool) -> io::Result<WalFile> {
         let directory = File::open(path.parent().expect("the file is in the store"))?;
         let kind = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
@@ -62,8 +65,8 @@ impl WalFile {
                 return Err(ErrorKind::InvalidInput.into());
             }
             if kind == Ok(BTRFS) {
-                // Otherwise each write would get new blocks and change metadata. A failure here
-                // only costs speed.
+                // Disable copy-on-write, or each write would get new blocks and change metadata. A
+                // failure here only costs speed.
                 let _ = ioctl_setflags(&filled, IFlags::NOCOW);
             }
             // Probe with one block, because some file systems require direct writes larger than the
@@ -98,14 +101,16 @@ impl WalFile {
         })
     }
 
-    /// Creates an early log, whose pages stay in the page cache. On failure, no file is left.
+    /// Creates an early log: a WAL file that is written through the page cache, without an fsync.
+    /// On failure, no file is left.
     pub(super) fn make_cached(path: &Path, bytes: u64) -> io::Result<WalFile> {
         let fill = |file: &File| {
             match fallocate(file, FallocateFlags::empty(), 0, bytes) {
                 Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(bytes)?,
                 allocated => allocated?,
             }
-            // Populate pages in advance only for the parts that are always in use.
+            // The file has two halves. Populate the page cache in advance only for the start of
+            // each half, which is always in use.
             let half = bytes / 2;
             let usual = half.min(EARLY_LOG_USUAL_HALF_BYTES as u64);
             zero_by_blocks(file, 0..usual)?;
@@ -131,7 +136,7 @@ impl WalFile {
     }
 
     /// Durably writes aligned blocks. Fails if the file was removed or replaced, since startup
-    /// would not find them.
+    /// would not find the blocks.
     pub fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if self
             .inode
@@ -179,8 +184,9 @@ pub(crate) fn has_direct_writes(path: &Path) -> bool {
     matches!(kind, Ok(Ok(kind)) if DIRECT_FILE_SYSTEMS.contains(&kind)) && honours_o_direct(path)
 }
 
-/// ext4 with `data=journal` accepts `O_DIRECT`, but still uses the page cache. Linux reports this
-/// since 6.1. On older kernels, the file system type alone decides.
+/// Whether `O_DIRECT` really bypasses the page cache for this file. ext4 with `data=journal`
+/// accepts the flag, but still uses the page cache. Linux reports this since 6.1. On older kernels
+/// this returns `true`, so the file system type alone decides.
 fn honours_o_direct(path: &Path) -> bool {
     statx(CWD, path, AtFlags::empty(), StatxFlags::DIOALIGN).is_ok_and(|it| {
         it.stx_mask & StatxFlags::DIOALIGN.bits() == 0 || it.stx_dio_offset_align > 0
@@ -193,7 +199,7 @@ pub(super) fn replace(path: &Path, fill: impl Fn(&File) -> io::Result<()>) -> io
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let file = options.open(&unfinished)?;
-    // On btrfs, a later write then needs no new blocks.
+    // On btrfs, disable copy-on-write, so that a later write needs no new blocks.
     let directory = File::open(path.parent().expect("the file is in the store"))?;
     if u32::try_from(rustix::fs::fstatfs(&directory)?.f_type) == Ok(BTRFS) {
         let _ = ioctl_setflags(&file, IFlags::NOCOW);
@@ -219,6 +225,8 @@ fn zero_by_blocks(file: &File, range: Range<u64>) -> io::Result<()> {
     blocks.try_for_each(|offset| file.write_all_at(&[0; BLOCK], offset))
 }
 
+/// Writes `BLANK_FILE_HEAD` and then zeros, `bytes` in total. The buffer is block-aligned, as
+/// `O_DIRECT` requires.
 fn write_blank(file: &File, bytes: u64) -> io::Result<()> {
     let mut buffer = vec![0; ZEROS_BYTES + BLOCK];
     let address = buffer.as_ptr().addr();

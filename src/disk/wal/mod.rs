@@ -1,12 +1,13 @@
-//! The files of the write-ahead logs (WALs). The `wal` crate decides what they contain.
+//! The files of the write-ahead logs (WALs). The `wal` crate decides what they contain. Each WAL
+//! may have an *early log*, which is written without an fsync.
 //!
 //! | file | purpose |
 //! |---|---|
 //! | `directory` | lists, reads and removes the files, and maintains the run marker |
 //! | `file` | creates a file, and writes to it durably |
-//! | `witness` | the file by which startup detects a missing WAL |
+//! | `sentinel` | the file by which startup detects a missing WAL |
 //! | `page_cache` | detects whether the kernel still has unsynced data |
-//! | `chores` | executes the background work that a WAL submits to the workers |
+//! | `jobs` | executes the background work that a WAL submits to the workers |
 //! | `writer` | owns the open files of one shard's WAL, and decides who writes each batch |
 //! | `thread` | writes the batches of one shard's WAL or early log |
 

@@ -31,15 +31,16 @@ pub fn page_cache_of(store: &Path) -> u64 {
         major(device),
         minor(device)
     )) {
-        // A partition uses its disk's sequence number.
+        // `diskseq` changes when the disk is reattached. A partition has no such file, so use that
+        // of its disk.
         let read = |name| fs::read(block.join(name));
         facts.extend(
             read("diskseq")
                 .or_else(|_| read("../diskseq"))
                 .unwrap_or_default(),
         );
-        // These file systems get a new sysfs node with each mount. A container's own mounts add
-        // none.
+        // These file systems get a new sysfs node with each mount. A container's own mounts do not
+        // create a new node.
         for kind in ["/sys/fs/ext4", "/sys/fs/xfs"] {
             let node = Path::new(kind).join(block.file_name().unwrap_or_default());
             facts.extend(node.metadata().map_or(0, |it| it.ino()).to_le_bytes());
@@ -47,11 +48,13 @@ pub fn page_cache_of(store: &Path) -> u64 {
     } else {
         facts.extend(btrfs_node(store).unwrap_or(0).to_le_bytes());
     }
+    // 0 is reserved for "unknown".
     fnv_1a_64(&facts).max(1)
 }
 
 /// Finds the inode of a btrfs file system's sysfs node. btrfs hides its devices, and names the node
-/// after its UUID, of which `statfs` returns a digest.
+/// after the file system's UUID. `statfs` returns only a digest of that UUID, so the same digest is
+/// computed for each node's name.
 fn btrfs_node(store: &Path) -> Option<u64> {
     let id = rustix::fs::statvfs(store).ok()?.f_fsid;
     let is_own = |node: &fs::DirEntry| {

@@ -1,8 +1,9 @@
 //! A thread that writes the batches of one shard's WAL or early log. *Hot path.*
 //!
-//! Even a write to the page cache can block on the disk: for an evicted page, for the journal, or
-//! while the file system is frozen. The early log therefore has a thread too. It runs on the
-//! shard's core while the shard waits, which costs a third as much as a wakeup on another core.
+//! The early log is written only to the page cache, without an fsync. Even such a write can block
+//! on the disk: for an evicted page, for the file system's journal, or while the file system is
+//! frozen. The early log therefore has a thread too. That thread runs on the shard's core while the
+//! shard waits, which costs a third as much as a wakeup on another core.
 
 use super::directory::path_of;
 use super::{WalFile, witness};
@@ -18,7 +19,8 @@ use trunkline_os::work_queue::WorkQueue;
 use trunkline_wal::Write;
 
 /// Maximum time that a shard waits for a write to the page cache, which normally takes
-/// microseconds. Until a slower write completes, acks wait for the fsync.
+/// microseconds. If a write takes longer, the shard continues, and acks wait for the WAL's fsync
+/// until that write completes.
 const WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Extra wait per KiB of a batch, which allows for copying it into the page cache.
@@ -159,7 +161,8 @@ impl WriteJob {
             result
         })?;
         if self.is_first {
-            // A failure is only logged. It must not prevent a member on a full disk from voting.
+            // Create the sentinel, the file by which startup detects a missing WAL. A failure is
+            // only logged, because it must not prevent a Raft member on a full disk from voting.
             let id = (write.file.run, write.file.wal);
             let _ = disk.attempt(store, || witness::create(store, id));
             disk.reserve.note_change();

@@ -1,10 +1,10 @@
-//! A WAL's *witness*: a small file `%needs-wal-RUN-ID` in the store. *On threads that may block.*
+//! A WAL's *sentinel*: a small file `%needs-wal-RUN-ID` in the store. *On threads that may block.*
 //!
-//! A WAL whose files are missing or zeroed looks like one that was never written. The witness
+//! A WAL whose files are missing or zeroed looks like one that was never written. The sentinel
 //! distinguishes the two. It lives outside `%wal`, so that it survives the loss of that directory.
 //!
-//! Invariant: a WAL with a witness has a durable batch. The witness is created before the first
-//! batch is reported durable, and removed before the last file.
+//! Invariant: a WAL with a sentinel has a durable batch. The sentinel is created before the first
+//! batch is reported durable, and removed before the WAL's last file is removed.
 
 use crate::removal::remove_file;
 use std::fs::{self, File, OpenOptions};
@@ -12,7 +12,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// A WAL's run and id.
+/// A WAL's run (the server start that created it) and id.
 pub(crate) type WalId = (u64, u64);
 
 const PREFIX: &str = "%needs-wal-";
@@ -41,7 +41,7 @@ pub(crate) fn list(store: &Path) -> io::Result<Vec<WalId>> {
 pub(super) fn create(store: &Path, id: WalId) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
-    // On a full disk, only the name may be stored.
+    // A write error is ignored. On a full disk, there may be space only for the name.
     let _ = options.open(store.join(name(id)))?.write_all(CONTENT);
     File::open(store)?.sync_all()
 }

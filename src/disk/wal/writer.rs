@@ -1,10 +1,11 @@
 //! The disk interface of one shard's WAL. *Hot path, on the shard.* Nothing here blocks on the
 //! disk.
 //!
-//! In a cluster, a shard writes through its io_uring if it can. Otherwise a dedicated thread
-//! writes, which is started when first needed. That thread also retries writes that failed on the
-//! ring, so it alone handles errors and the reserve. The workers write the first batch, and all
-//! others for as long as no thread can be started.
+//! In a cluster, a shard writes through its io_uring if it can. Otherwise the batches go to a
+//! dedicated thread, which is started when first needed. That thread also retries writes that
+//! failed on the ring, so it alone handles errors and the reserve (disk space set aside for a full
+//! disk). The store's worker pool writes the first batch. It also writes all later batches for as
+//! long as the dedicated thread cannot be started.
 
 use super::WalFile;
 use super::chores::{ChoreDone, ChoreJob};
@@ -26,7 +27,8 @@ pub struct WalWriter {
     shared: Arc<Shared>,
     files: BTreeMap<FileName, Arc<WalFile>>,
     thread: Arc<WriterQueue>,
-    /// The early log has its own thread, because the other one spends its time in fsyncs.
+    /// The early log, which is written without fsync, has its own thread, because the main writer
+    /// thread spends its time in fsyncs.
     early_thread: Arc<WriterQueue>,
     has_written: bool,
     /// When the in-flight write started.
@@ -103,6 +105,7 @@ impl WalWriter {
         thread: &Arc<WriterQueue>,
         is_awaited: bool,
     ) -> Option<Done> {
+        // If the thread is not running, a worker writes the batch instead.
         thread::submit_write(thread, job, is_awaited).unwrap_or_else(|job| {
             let task = Task::Write(self.shard, job, Arc::clone(thread));
             self.shared.submit_task(task);
@@ -110,7 +113,7 @@ impl WalWriter {
         })
     }
 
-    /// Submits a chore to the workers. The result arrives as a [`Done::Chore`].
+    /// Submits a background job to the workers. The result arrives as a [`Done::Chore`].
     pub fn begin_chore(&mut self, id: ChoreId, chore: Chore) {
         let file = match &chore {
             Chore::Zero { file, .. } => self.files.get(file).cloned(),
@@ -121,7 +124,8 @@ impl WalWriter {
             | Chore::RemoveEarlier { .. }
             | Chore::Append { .. } => None,
         };
-        // Batches may be waiting for the chore, so count it when detecting a stalled disk.
+        // Batches may be waiting for the job, so count it like a commit batch for the detection of
+        // a stalled disk.
         self.shared.disk.space.begin_commit_batch();
         self.shared.submit_task(Task::Chore(ChoreJob {
             shard: self.shard,
@@ -132,7 +136,7 @@ impl WalWriter {
         }));
     }
 
-    /// Registers a completed chore, and returns the id and result to pass to the WAL.
+    /// Registers a completed job, and returns the id and result to pass to the WAL.
     pub fn chore_done(&mut self, done: ChoreDone) -> (ChoreId, Result<(), FileError>) {
         self.shared.disk.space.end_commit_batch();
         let result = done.result.map(|made| {
@@ -165,7 +169,7 @@ impl WalWriter {
                 stream: String::new(),
                 number: u64::MAX - u64::from(self.shard.0),
             });
-            // A fault is reported only once it repeats.
+            // Record the result twice, because a fault is reported only once it repeats.
             (0..2).for_each(|_| shown.faults.note(&nameless, fault));
         }
     }
