@@ -100,8 +100,8 @@ async fn perform(
     body: &mut Incoming,
     client: &HttpClient,
 ) -> Result<Response, Failure> {
-    // A foreign page can embed a URL without sending an `Origin`, and could thereby consume a
-    // queue's messages.
+    // A page of another site can embed a URL without sending an `Origin`, and could thereby consume
+    // a queue's messages.
     let mode = text(head, HeaderName::from_static("sec-fetch-site"));
     if matches!(mode, Some("cross-site" | "same-site"))
         && !head.headers.contains_key(header::ORIGIN)
@@ -184,6 +184,7 @@ fn route(head: &Parts) -> Result<Route, Failure> {
         }
         "publish" => {
             only("POST")?;
+            // Rejects any query parameter.
             let [] = arguments(head, [])?;
             Route::Call(Call::Publish(ProtocolWord::literal(&decoded(rest)?)?))
         }

@@ -109,6 +109,7 @@ impl Key {
                 "the key exists",
             )),
             (false, true) => Err(Failure::new(StatusCode::PRECONDITION_FAILED, "no such key")),
+            // Expect this revision, so that the change fails if the key changes in between.
             _ => Ok(Some(entry.revision)),
         }
     }
@@ -132,8 +133,8 @@ impl Key {
             }
             Some(message) => {
                 refusals::check_status(&message)?;
-                // A publisher may have stored a header with this name. The one added by the stream
-                // comes last.
+                // A publisher may have stored its own `Nats-Sequence` header. The stream's comes
+                // last, and `header` returns the last value.
                 let revision =
                     message::header(&message, "Nats-Sequence").and_then(|text| text.parse().ok());
                 Ok(Entry {
@@ -141,6 +142,7 @@ impl Key {
                     message,
                 })
             }
+            // No responders: the stream may not allow direct gets.
             None => self.last_without_direct(session).await,
         }
     }

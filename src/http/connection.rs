@@ -62,6 +62,7 @@ async fn first_request_timeout(
     if let Some(limit) = limit {
         let before = permit.idle_period();
         sleep(limit).await;
+        // A request would have ended the idle period.
         if permit.idle_period() == before {
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -140,6 +141,7 @@ async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
                     .alpn()
                     .is_some_and(|mut names| names.any(|name| name == HTTP2)));
             }
+            // The ClientHello is incomplete, and the buffer has space for more.
             Ok(None) if (1..bytes.len()).contains(&len) => {}
             // Leave it to the shard to report the error.
             Ok(None) | Err(_) => return Ok(false),
@@ -218,6 +220,7 @@ async fn serve_http(
         if let Ok(ended) = timeout(IDLE_MAX, &mut connection).await {
             return ended.map_err(io::Error::other);
         }
+        // The same idle period has lasted for the whole timeout.
         if before.is_some() && permit.idle_period() == before {
             return Err(io::ErrorKind::TimedOut.into());
         }

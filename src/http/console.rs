@@ -51,6 +51,7 @@ pub(super) async fn answer(
         let pages = client.server.console_pages.as_ref();
         let pages = pages.expect("a server with a console port has its pages");
         let page = pages.page(request.uri().clone(), Visitor::Unknown).await;
+        // Credentials are checked only if the page requires a login.
         match credentials(&request).filter(|_| page.status == StatusCode::UNAUTHORIZED) {
             None => outgoing.send(page),
             Some(credentials) => match client.check_login(credentials).await {
@@ -94,8 +95,9 @@ fn check(request: &Request<()>, is_login: bool, console: &Console) -> Result<(),
     };
     let authority = request.uri().authority().map(|host| host.as_str());
     let host = authority.or_else(|| header(HOST)).unwrap_or("");
-    // Scripts are exempt from the origin check, since they are the same on every server. They thus
-    // load behind a proxy that is not allowed yet, and the login can explain the problem.
+    // Scripts are exempt from the origin check, since they are the same on every server. They
+    // therefore load even behind a proxy whose origin is not allowed yet, so that the login page
+    // can explain the problem.
     let is_script = !is_login && request.uri().path().ends_with(".js");
     console.check_request(host, header(ORIGIN).filter(|_| !is_script))
 }

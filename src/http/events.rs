@@ -20,7 +20,7 @@ use trunkline_protocols::protocol::headers;
 
 /// The heartbeat interval. Proxies close connections that stay idle for long.
 const HEARTBEAT: Duration = Duration::from_secs(15);
-/// The approximate maximum size of a batch of events that arrived together.
+/// A batch collects the events that arrived together, until it reaches this size.
 pub(super) const BATCH_BYTES: usize = 32 * 1024;
 
 struct EventStream {

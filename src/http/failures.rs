@@ -1,6 +1,6 @@
-//! Reports this thread's rejections to the monitor as failures. *Control path.*
+//! Reports the HTTP thread's rejections to the monitor as failures. *Control path.*
 //!
-//! Invariant: an error becomes a response only through [`FailureCounter::refuse`].
+//! Invariant: an error becomes a response only through [`FailureCounter::reject`].
 
 use super::response::{self, JSON, Response, set, whole};
 use hyper::StatusCode;
@@ -21,7 +21,7 @@ impl FailureCounter {
         self.bells.count_failure(failure);
     }
 
-    /// Counts a connection that this thread closes.
+    /// Counts a connection that the HTTP thread closes.
     pub(super) fn count_close(&self, name: &'static str, text: &'static str, is_expected: bool) {
         let reason = Reason::new(Outcome::Disconnected, name).expected_if(is_expected);
         self.count(Failure::new(reason, text));

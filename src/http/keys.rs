@@ -52,6 +52,7 @@ async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure
             reader.refresh_pending().await?;
             continue;
         };
+        // The subject is `$KV.<bucket>.<key>`.
         let key = message.subject.splitn(3, '.').nth(2).unwrap_or_default();
         if is_deletion(&message) {
             keys.remove(key)

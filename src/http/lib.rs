@@ -13,7 +13,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `connection` | TLS, HTTP/1.1 and HTTP/2 on one connection, and their limits |
-//! | `unread` | drains the body of a request that was answered early |
+//! | `unread` | drains the body of a request whose response was sent early |
 //! | `websocket` | WebSocket over an HTTP/2 stream, or on the console's port |
 //! | `console` | requests on the console's port, and their host and origin checks |
 //! | `api` | gateway requests and CORS |
@@ -93,7 +93,7 @@ pub struct Dependencies {
     pub console_pages: Option<RelayedPages>,
 }
 
-/// The supervisor's handle to the HTTP thread. Dropping it closes the listeners. Existing
+/// The main thread's handle to the HTTP thread. Dropping it closes the listeners. Existing
 /// connections continue until their sessions end.
 #[derive(Debug)]
 pub struct HttpServer(watch::Sender<ListenerPolicies>);
@@ -115,8 +115,10 @@ impl HttpServer {
                 spawn_local(accept(id, socket, policies.clone(), Rc::clone(&server)))
             };
             let listeners: Vec<_> = sockets.into_iter().map(listen).collect();
+            // Wait until the `HttpServer` is dropped.
             while policies.changed().await.is_ok() {}
             listeners.iter().for_each(|listener| listener.abort());
+            // Keep the thread running for the existing connections.
             std::future::pending().await
         })?;
         Ok(HttpServer(sender))

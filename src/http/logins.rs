@@ -87,6 +87,8 @@ impl HttpClient {
         Ok(())
     }
 
+    /// Completes an nkey login. If `parameters` has no outstanding nonce, fails with a new
+    /// challenge.
     async fn signed_session(&self, parameters: &str) -> Result<Session, Failure> {
         let parameter = |name: &str| {
             let mut all = parameters
@@ -131,8 +133,8 @@ impl Pool {
 }
 
 impl Challenges {
-    /// Parks a session until it is signed for or expires. Returns the 401 response with the
-    /// challenge.
+    /// Parks a session until the client returns its nonce, or the nonce expires. Returns the 401
+    /// response with the challenge.
     fn add(self: &Rc<Self>, signer: Signer, session: Session) -> Failure {
         let nonce = session.info.nonce.clone();
         if nonce.is_empty() {

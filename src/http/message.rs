@@ -1,8 +1,8 @@
 //! Converts subjects, headers and payloads between HTTP and NATS.
 //!
-//! A `Nats-Name` header has the same name on both sides. Any other message header `Name` is
-//! `X-Nats-Header-Name` in HTTP. Credentials and cookies therefore never end up in a message, and a
-//! responder cannot set a header that a browser would act on.
+//! A header that starts with `Nats-` has the same name on both sides. Any other message header
+//! `Name` becomes `X-Nats-Header-Name` in HTTP. Credentials and cookies therefore never end up in a
+//! message, and a responder cannot set a header that a browser would act on.
 
 use super::response::{BYTES, Failure, Response, whole};
 use hyper::body::{Body, Incoming};

@@ -80,6 +80,7 @@ impl StreamReader {
             if self.pull.is_none() {
                 self.start_pull()?;
             }
+            // If not even the pull's expiry status arrives, assume that the consumer is lost.
             let Ok(heard) = timeout(2 * PULL_EXPIRES, self.session.hear()).await else {
                 self.consumer = None;
                 self.pull = None;
@@ -97,6 +98,7 @@ impl StreamReader {
                 if has_status(&message, "408") {
                     return Ok(None);
                 }
+                // These statuses only end the pull. After any other, the consumer is recreated.
                 let is_filled = ["409 Message Size", "409 Batch Completed"];
                 if !is_filled.iter().any(|status| has_status(&message, status)) {
                     self.consumer = None;
@@ -105,7 +107,7 @@ impl StreamReader {
         }
     }
 
-    /// Refreshes `left` by creating a new consumer.
+    /// Refreshes `pending` by creating a new consumer.
     pub(super) async fn refresh_pending(&mut self) -> Result<(), Failure> {
         self.pull = None;
         self.create_consumer().await
@@ -137,6 +139,7 @@ impl StreamReader {
         if self.consumer.as_ref().map(String::as_bytes) != Some(address.consumer) {
             return None;
         }
+        // A delivery was lost, so the consumer must be recreated.
         if numbers.consumer_sequence != self.delivered + 1 {
             self.consumer = None;
             self.pull = None;

@@ -40,7 +40,8 @@ pub(super) fn status_of_ack(reply: &[u8]) -> Option<StatusCode> {
     is_of_stream.then(|| status_of(&ack["error"]))
 }
 
-/// Fails if the reply is the 403 status with which grants reject a direct get.
+/// Fails if the reply is a 403 status, which the server sends when a user's grants do not allow a
+/// direct get.
 pub(super) fn check_status(reply: &ReceivedMessage) -> Result<(), Failure> {
     if has_status(reply, "403") {
         Err(Failure::new(StatusCode::FORBIDDEN, description_of(reply)).already_counted())

@@ -10,7 +10,8 @@ use trunkline_net::http_body::HttpBody;
 pub(super) type Response = hyper::Response<HttpBody>;
 
 pub(super) const JSON: &str = "application/json";
-/// The content type of all payloads, so that a publisher cannot make a browser execute one.
+/// The content type of all message payloads. Browsers never execute this type, so a publisher
+/// cannot inject a script.
 pub(super) const BYTES: &str = "application/octet-stream";
 
 /// The error response for a failed request.

@@ -25,14 +25,14 @@ pub(super) struct Session {
     conversation: LocalClient,
     pub(super) info: Info,
     pub(super) failures: FailureCounter,
-    /// The secret token in the session's reply subjects. `prefix` is the inbox prefix that is
-    /// currently subscribed.
+    /// The secret token in the session's reply subjects. `subscribed_prefix` is the inbox prefix
+    /// that is currently subscribed.
     inbox: String,
     prefix: Option<ProtocolWord>,
     requests: u64,
     /// Whether the server may still respond to an earlier request, or may have closed the session.
     is_unsettled: bool,
-    /// Used to detect a shutdown: the supervisor drops the sender before it has the shards close
+    /// Used to detect a shutdown: the main thread drops the sender before it has the shards close
     /// their clients.
     policies: watch::Receiver<ListenerPolicies>,
 }
@@ -143,7 +143,8 @@ impl Session {
         ProtocolWord::literal(&inbox)
     }
 
-    /// A name unique to this session. It is too short to reveal the inbox.
+    /// A name unique to this session. It is only half of the inbox token, so it does not reveal the
+    /// inbox.
     pub(super) fn name(&self) -> &str {
         &self.inbox[..self.inbox.len() / 2]
     }
@@ -206,7 +207,7 @@ impl Session {
         }
     }
 
-    /// Queues a publish, which is flushed by the next `hear` or `order`.
+    /// Queues a publish, which is flushed by the next `recv` or `round_trip`.
     pub(super) fn write(
         &mut self,
         subject: &ProtocolWord,

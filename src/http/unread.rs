@@ -1,8 +1,9 @@
 //! Drains the rest of a request body when the response is sent first, as is common for errors.
 //!
 //! hyper closes an HTTP/1.1 connection if a body is dropped before its end. A client that is still
-//! sending would then get a reset instead of the response, and one that has the response would lose
-//! its next request. HTTP/2 ends only the stream.
+//! sending would then get a reset instead of the response, and a client that has received the
+//! response would lose its next request. HTTP/2 has no such problem, because it ends only the
+//! request's stream.
 
 use super::message::BODY_TIMEOUT;
 use hyper::Response;
@@ -19,7 +20,7 @@ pub(super) fn discard<B>(mut body: Incoming, has_expect: bool, response: &mut Re
         return;
     }
     // After a rejection the client may never send its body, so its next request could be mistaken
-    // for it.
+    // for that body.
     if has_expect && !response.status().is_success() {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
