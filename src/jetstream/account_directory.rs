@@ -1,5 +1,5 @@
-//! Maps an account's name to a directory name. An operator may choose any account name, so it may
-//! contain characters that are invalid in a path, or be too long. *Control path.*
+//! Maps an account's name to a directory name. An operator may choose any account name, so the name
+//! may contain characters that are invalid in a path, or be too long. *Control path.*
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! The server that handles JetStream API requests, and those requests.
+//! Describes the server to the code that handles JetStream API requests.
 
 use crate::capacity::Capacity;
 use crate::config::ServerLimits;
@@ -18,7 +18,8 @@ pub struct Server {
     pub domain: String,
     pub ack_form: AckForm,
     pub owners: crate::owners::AccountOwners,
-    /// Distinguishes this JetStream from those behind its links. `None` without links.
+    /// Distinguishes this JetStream from those that it reaches over links to other sites. `None` if
+    /// there are no such links.
     pub site: Option<u32>,
     pub streaming: Option<Arc<Streaming>>,
     pub unknown_fields: UnknownFields,

@@ -1,15 +1,16 @@
-//! Limits the total bytes that the streams of all accounts may hold. *Hot path*, but rarely
-//! accessed.
+//! Limits the total bytes that the streams of all accounts may hold. *Hot path*, although the
+//! shared counters are rarely touched.
 //!
 //! Streams live on different shards, so these counters are shared, and so are the counters of each
-//! account. A host takes a lease before it stores messages, and returns the unused part at the end
-//! of its turn. A turn therefore touches each shared counter twice, however many messages it
+//! account. A host (the part that runs an account's streams on one shard) leases bytes before it
+//! stores messages. It returns the unused part at the end of the turn (one pass of the shard's
+//! event loop). A turn therefore touches each shared counter twice, however many messages it
 //! stores.
 //!
 //! Invariant: leases plus stored bytes never exceed the limit, unless the limit was lowered.
 //!
 //! All other memory is accounted after the fact: a host reports what it holds, and learns whether
-//! that is too much. It then frees its cache, or rejects requests that would need more.
+//! that is too much. If so, the host frees its cache, or rejects requests that would need more.
 
 use super::config::Storage;
 use super::room::{ClusterFreeSpace, signed};
@@ -53,6 +54,7 @@ pub struct DomainInfo {
     pub is_that_of_hub: AtomicBool,
     /// This server or its cluster has had a stream since startup.
     pub has_streams: AtomicBool,
+    /// Whether this server knows the state of its cluster's meta group.
     pub knows_catalog: AtomicBool,
 }
 
@@ -75,7 +77,7 @@ pub struct Tuning {
 pub struct AccountCapacity {
     pub memory: Pool,
     pub storage: Pool,
-    /// Bytes of open batches.
+    /// The bytes held by publish batches that are not committed yet.
     pub in_batches: Holding,
     /// The account's shares of the pools in [`Capacity`].
     pub cache: Holding,
@@ -115,7 +117,7 @@ impl Holding {
     }
 }
 
-/// Counts the open batches of all streams.
+/// Counts the open publish batches of all streams.
 #[derive(Debug, Default)]
 pub struct OpenBatches(Arc<AtomicU64>);
 
@@ -161,7 +163,7 @@ pub struct Pool {
     max: AtomicU64,
     /// Bytes that are stored, or leased to a host.
     taken: AtomicU64,
-    /// The sum of all `max_bytes`.
+    /// The sum of the `max_bytes` settings of all streams.
     reserved: AtomicU64,
 }
 
@@ -345,7 +347,8 @@ impl FairPool {
 }
 
 impl Capacity {
-    /// The bytes remaining below 80 % of `max_index` and of `max_asset_memory`.
+    /// The bytes that can still be used before usage reaches 80 % of a pool without its reserve.
+    /// The first value is for `max_index`, and the second for `max_asset_memory`.
     pub fn spare_memory(&self) -> [u64; 2] {
         [&self.index, &self.assets].map(|pool| {
             let usable = without_reserve(pool.max.load(Relaxed));
@@ -410,9 +413,9 @@ impl Share {
         pool.max.load(Relaxed).saturating_sub(pool.used())
     }
 
-    /// The bytes that this host must free. Above the limit, every host must free memory. When only
-    /// the reserve is left, only accounts that hold more than an equal share must. So one account
-    /// can use nearly the whole pool, but cannot deny another account its share.
+    /// The bytes that this host must free. Above the limit, every host must free memory. Below the
+    /// limit, but with the reserve in use, only accounts that hold more than an equal share must do
+    /// so. So one account can use nearly the whole pool, but cannot deny another account its share.
     pub fn excess(&self) -> u64 {
         let pool = &self.pool;
         let max = pool.max.load(Relaxed);
@@ -432,8 +435,9 @@ impl Share {
         for_all.saturating_sub(self.pool.used()).max(of_reserve)
     }
 
-    /// Whether half of the reserve is in use, counting `unsettled` additional bytes. Existing
-    /// assets may use that half, so that admitting the last new one slows nothing down.
+    /// Whether half of the reserve is in use, counting `pending_bytes` additional bytes. Existing
+    /// streams and consumers may grow into the first half, so they are not slowed down as soon as
+    /// the pool stops admitting new ones.
     pub fn is_short(&self, unsettled: u64) -> bool {
         self.room().saturating_sub(unsettled) <= self.pool.max.load(Relaxed) / RESERVE_PART / 2
     }
@@ -441,6 +445,7 @@ impl Share {
     /// The pool's size without the reserve, and each holder's equal share of that.
     fn parts(&self) -> (u64, u64) {
         let for_all = without_reserve(self.pool.max.load(Relaxed));
+        // Count this account as a holder, even if it holds nothing yet.
         let holders = self.pool.holders.load(Relaxed) + u64::from(self.account.bytes() == 0);
         (for_all, for_all / holders.max(1))
     }

@@ -1,5 +1,5 @@
-//! File operations and their results, as they pass between the owners of logs, their shard's
-//! write-ahead log (WAL), and the disk threads.
+//! File operations and their results, as they pass between the owner of a log (such as a stream),
+//! its shard's write-ahead log (WAL), and the disk threads.
 
 use crate::ids::{LogId, StreamId};
 use trunkline_base::ids::ConnectionId;
@@ -14,6 +14,7 @@ pub enum WalRequest {
         order: FileOp,
         deferral: Deferral,
     },
+    /// A change to the persistent state of the stream's Raft member.
     Update(Update),
     /// The stream has no file operation in flight, and wants to move to another shard. The response
     /// is [`WalEvent::Left`].

@@ -10,7 +10,7 @@ pub struct StreamId(pub u64);
 /// Identifies one of a stream's logs, each of which has its own directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogId {
-    /// The stream's messages and states.
+    /// The stream's messages and its saved states, such as its configuration.
     Stream(StreamId),
     /// The Raft log of its replica, in a store that predates the write-ahead log.
     Raft(StreamId),
@@ -22,7 +22,8 @@ pub const CATALOG_NAME: &str = "catalog";
 impl StreamId {
     /// A cluster's catalog is stored like a stream, under this number.
     pub const CATALOG: StreamId = StreamId(1);
-    /// The write-ahead log stores a server's promise in a meta group vote under this number.
+    /// The id under which the write-ahead log stores the promise that this server has made in a
+    /// vote of the meta group.
     pub const PROMISE: StreamId = StreamId(2);
 }
 

@@ -1,4 +1,5 @@
-//! The subscriptions that hosts, fronts and coordinators request from their shard.
+//! The subscriptions that the parts of JetStream (hosts, frontends and coordinators) ask their
+//! shard to add or remove.
 
 /// Identifies a subscription. An id is never reused for another pattern or purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -16,8 +17,8 @@ pub enum InterestChange {
         id: InterestId,
         pattern: Box<str>,
     },
-    /// Subscribes to a consumer's deliveries, which arrive under the subjects that they are stored
-    /// with.
+    /// Subscribes to a consumer's deliveries, which carry the subjects under which they are stored,
+    /// rather than the deliver subject.
     AddForDeliveries {
         id: InterestId,
         pattern: Box<str>,

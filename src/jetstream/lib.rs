@@ -4,7 +4,7 @@
 //!
 //! | folder | what is in it |
 //! |---|---|
-//! | `host` | an account's JetStream on one shard: its front, and a host of streams |
+//! | `host` | an account's JetStream on one shard: its API frontend and its streams |
 //! | `catalog` | the names, subjects and shards of an account's streams |
 //! | `stream` | one stream: publishes, requests about its messages, and the service interface |
 //! | `consumer` | one consumer: deliveries, acks, and choosing the next message |
@@ -14,10 +14,10 @@
 //! | `capacity` | the storage limits of all accounts together |
 //! | `room` | the free space that other cluster servers have for this server's streams |
 //! | `answers` | responses that wait until the log is durable |
-//! | `api` | the requests of the crate `api`, and the server that handles them |
+//! | `api` | the server's identity and settings, as API requests need them |
 //! | `recovery`, `restored` | how startup reads the store's streams, and what it finds |
 //! | `interest` | subscription changes |
-//! | `unheard` | who is waiting for a subscriber on which subject |
+//! | `interest_waiters` | the subjects on which push consumers are waiting for a subscriber |
 //! | `ids` | the identifiers of streams and their logs |
 //! | `file_work` | file operations between a shard and the disk threads |
 //!

@@ -1,8 +1,9 @@
 //! Rechecks the permissions of consumers and sources that keep sending on behalf of a user with
-//! grants. *Control path.*
+//! grants (permissions for specific streams). That user is their *owner*. *Control path.*
 //!
-//! They outlive the request that was authorized. JetStream knows nothing about grants, so it asks
-//! [`Owners`] about each such consumer when it is created or changed, and after every reload.
+//! Such consumers and sources outlive the request that was authorized. JetStream knows nothing
+//! about grants, so it asks [`Owners`] about each such consumer when it is created or changed, and
+//! after every reload.
 
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
@@ -14,7 +15,7 @@ pub use crate::config::extensions::OWNER_KEY;
 
 /// The users in the server's configuration.
 pub trait Owners: Debug + Send + Sync {
-    /// Checks a consumer against the grants of `user`, which is a user name and an account.
+    /// Checks a consumer against the grants of `user`, given as a user name and an account name.
     ///
     /// # Errors
     /// If that user may not have the consumer.
@@ -26,7 +27,7 @@ pub trait Owners: Debug + Send + Sync {
     ) -> Result<(), ApiError>;
 }
 
-/// The owners in one account. The default value knows none, and allows everything.
+/// The owners in one account. The default value has no `Owners`, and allows everything.
 #[derive(Clone, Debug, Default)]
 pub struct AccountOwners {
     all: Option<Arc<dyn Owners>>,

@@ -3,10 +3,10 @@
 //! All I/O goes through [`StreamFiles`]. The crate `disk` implements it on the file system, and the
 //! simulator on its simulated disks, so both run this code.
 //!
-//! A stream whose checkpoint contains its subjects is not read here. Its host loads it, immediately
-//! or on demand. If a segment was modified after a checkpoint that still matches it, another
-//! program did that, and all segments are read. A stream that cannot be opened is returned as
-//! offline.
+//! A stream whose checkpoint (a saved summary of its state) contains its subjects is not read here.
+//! Its shard loads it later, either right after startup or on demand. If a segment is newer than a
+//! checkpoint that still matches it, another program has modified it. All segments are then read. A
+//! stream that cannot be opened is returned as offline.
 
 use crate::catalog::Entry;
 use crate::ids::StreamId;
@@ -25,10 +25,10 @@ use trunkline_wal::Replay;
 pub trait StreamFiles {
     fn directory(&self) -> &Arc<StreamDirectory>;
 
-    /// Returns `None` if the directory cannot be read.
+    /// Lists the directory. Returns `None` if the directory cannot be read.
     fn list(&self) -> Option<Listing>;
 
-    /// Returns `None` if the checkpoint is missing or corrupt.
+    /// Reads the checkpoint. Returns `None` if the checkpoint is missing or corrupt.
     fn read_checkpoint(&self) -> Option<Checkpoint>;
 
     /// Replaces the checkpoint. A failure only makes the next startup slower.
@@ -61,7 +61,8 @@ pub struct Listing {
     pub has_others: bool,
 }
 
-/// Number of attempts to open a log. Without its files, a stream's subjects may be unknown.
+/// Number of attempts to open a log. Retrying is worthwhile because, without its files, a stream's
+/// subjects may be unknown.
 pub const ATTEMPTS: usize = 3;
 
 pub fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
@@ -131,7 +132,7 @@ pub fn read_log(
 ) -> Option<Box<Opened>> {
     let directory = Arc::clone(stream.directory());
     let first = Opening::new(Arc::clone(&directory), files, 1, seed);
-    // A failed attempt may have changed the files.
+    // A failed attempt may have changed the files, so each retry lists the directory again.
     let retries = (1..ATTEMPTS).map(|_| Opening::listing(Arc::clone(&directory), seed));
     let mut attempts = std::iter::once(first).chain(retries);
     let opened = attempts.find_map(|opening| stream.open(configure(opening)))?;
@@ -153,8 +154,8 @@ fn last_known(stream: &impl StreamFiles) -> Option<Entry> {
     Entry::read(&stream.read_checkpoint()?.states())
 }
 
-/// Handles a log that has no configuration. The host removes a stream whose creation never
-/// finished, so any sign of data keeps the stream offline instead.
+/// Handles a log that has no configuration. If it is returned as read, it is deleted as an
+/// unfinished creation. So if there is any sign of data, it is returned as offline instead.
 fn without_config(
     stream: &mut impl StreamFiles,
     opened: Box<Opened>,

@@ -1,4 +1,5 @@
-//! The streams found in the store at startup, before a host or a coordinator takes them over.
+//! The streams found in the store at startup, before they are handed to a shard or, in a cluster,
+//! to the server's coordinator.
 
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
@@ -8,7 +9,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use trunkline_log::{Checkpoint, Opened, SavedState, StreamDirectory};
 
-/// What startup knows about a stream.
+/// The result of recovering a stream at startup.
 #[derive(Debug)]
 pub enum Restored {
     Read(Box<Opened>),
@@ -30,7 +31,7 @@ pub enum Outage {
     NameTaken,
 }
 
-/// What startup knows about a stream whose files it could not open.
+/// A stream whose files could not be opened at startup.
 #[derive(Debug)]
 pub struct Unopened {
     /// The stream according to its last checkpoint.
@@ -41,8 +42,8 @@ pub struct Unopened {
 }
 
 impl Restored {
-    /// The stream's saved states, if its files could be opened. For an unread stream, they are
-    /// decoded on every call.
+    /// The stream's saved states (its configuration and its consumers' progress), if its files
+    /// could be opened. For an unread stream, they are decoded on every call.
     pub fn states(&self) -> Option<Cow<'_, BTreeMap<Box<[u8]>, SavedState>>> {
         match self {
             Restored::Read(opened) => Some(Cow::Borrowed(&opened.states)),
@@ -63,11 +64,13 @@ impl Outage {
 }
 
 impl Unopened {
-    /// The stream's entry or, without a checkpoint, an entry with only the name from its directory.
+    /// The stream's catalog entry. Without a checkpoint, this is an entry that has only the name
+    /// from its directory.
     pub(crate) fn entry_in(&self, directory: &StreamDirectory) -> Entry {
         self.entry.clone().unwrap_or_else(|| Entry {
             config: StreamConfig {
                 name: directory.stream.clone(),
+                // Unlimited, so the stream reserves no space.
                 max_bytes: -1,
                 ..StreamConfig::default()
             },

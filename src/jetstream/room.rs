@@ -1,14 +1,14 @@
 //! Tracks the free space that the other servers of a cluster have for this server's streams. *Hot
 //! path.*
 //!
-//! Hosts add the sizes of their streams to per-server sums: a leader for every server with a member
-//! of its group, and a follower for its leader's server. The coordinator exchanges these sums with
-//! the other servers (`coordinator/free_space.rs`). The difference between a leader's sum and its
-//! follower's is what the follower has yet to store, so a report is correct however late it
-//! arrives.
+//! Each open stream adds its size to per-server sums, through a `SpaceClaim`. A leader adds it to
+//! the sum of every server with a member of its Raft group. A follower adds it to the sum of its
+//! leader's server. The server's coordinator exchanges these sums with the other servers
+//! (`coordinator/free_space.rs`). The difference between a leader's sum and its follower's is what
+//! the follower has yet to store, so a report is correct however late it arrives.
 //!
 //! Invariants
-//! - The sums contain exactly the bytes that the live `Claim`s have reported.
+//! - The sums contain exactly the bytes that the live `SpaceClaim`s have reported.
 //! - A server that has not reported anything is assumed to have free space.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
@@ -37,7 +37,7 @@ const MARGIN: i64 = 256 << 10;
 pub struct ClusterFreeSpace {
     /// Slots are allocated in order, and never freed.
     peers: OnceLock<Box<[PeerFreeSpace]>>,
-    /// Some server is so close to its limit that leaders must check every message.
+    /// Whether some server is so close to its limit that leaders must check every message.
     pub is_short: [AtomicBool; 2],
     /// The growth of all local streams since the last report, and the growth that triggers another.
     pub unreported: [AtomicI64; 2],
@@ -56,7 +56,8 @@ pub struct ClusterFreeSpace {
 #[derive(Debug, Default)]
 pub struct PeerFreeSpace {
     peer: AtomicU64,
-    /// The streams that are led here with a member there (`led`), and the reverse (`followed`).
+    /// The streams that this server leads, and that have a member on the other server. `followed`
+    /// has the streams that the other server leads, and that have a member here.
     pub led: [Tally; 2],
     pub followed: [Tally; 2],
     pub has_reported: AtomicBool,
@@ -64,7 +65,8 @@ pub struct PeerFreeSpace {
     /// That server's limits are reached when [`Tally::grown`] of `led` reaches these values.
     pub ceiling: [AtomicI64; 2],
     pub disk_ceiling: AtomicI64,
-    /// The space for entries on its disk. Removals only add to it once their files are gone.
+    /// The space for Raft entries on that server's disk. Removed messages only free such space once
+    /// their files are gone.
     pub disk: AtomicI64,
     /// That server's own [`ClusterFreeSpace::slack`].
     pub slack: [AtomicI64; 2],
@@ -97,7 +99,7 @@ pub struct Claim {
     digest: u64,
     /// The bytes that are included in the sums.
     bytes: u64,
-    /// A hash of the leader and the members from which `others` was built.
+    /// A hash of the leader and the members from which `peers` was built.
     shape: u64,
     leader: Leader,
     /// The slots of the other servers with members, and whether those members vote.
@@ -120,6 +122,7 @@ pub fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).map_or(UNLIMITED, |bytes| bytes.min(UNLIMITED))
 }
 
+/// A cheap hash of a 64-bit value.
 fn mix(number: u64) -> u64 {
     let spread = (number ^ number >> 31).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (spread ^ spread >> 29).wrapping_mul(0xBF58_476D_1CE4_E5B9)
@@ -131,6 +134,8 @@ impl ClusterFreeSpace {
         self.peers.get_or_init(new)
     }
 
+    /// Returns the slot of `peer`, claiming the first free one if it has none. Returns `None` if
+    /// the table is full.
     fn place_of(&self, peer: Peer) -> Option<usize> {
         self.table().iter().position(|one| {
             let taken = one.peer.compare_exchange(0, peer.0, Relaxed, Relaxed);
@@ -139,8 +144,8 @@ impl ClusterFreeSpace {
     }
 
     /// Records the disk's current space for entries. Returns whether the other servers should be
-    /// notified before the next heartbeat. This is needed because storing entries frees space
-    /// without any stream shrinking.
+    /// notified before the next heartbeat. This is needed because moving Raft entries into segments
+    /// frees space without any stream shrinking.
     pub fn note_disk_room(&self, bytes: u64) -> bool {
         let reported = self.reported_disk.load(Relaxed);
         let is_news = bytes.saturating_sub(reported) > (reported / 8).max(STEP);
@@ -174,7 +179,7 @@ impl PeerFreeSpace {
     }
 
     /// The server's free space once it has stored everything that the local leaders have, plus
-    /// `untold` bytes.
+    /// `unreported` bytes.
     pub fn room(&self, kind: usize, untold: i64) -> MajorityFreeSpace {
         if !self.has_reported.load(Relaxed) {
             return MajorityFreeSpace::UNLIMITED;
@@ -349,13 +354,14 @@ impl Claim {
             .map(PeerFreeSpace::peer)
     }
 
-    /// For a follower: whether it must stop at this server's limit. It must if not everything that
-    /// the leaders have fits, and a majority has more free space. So the followers that a group
-    /// needs continue, and receive the acks and the purge that follow the last messages.
+    /// For a follower: whether it must stop at this server's limit. That is the case if this server
+    /// cannot fit everything that its leaders have, and a majority of the group has more free
+    /// space. The followers that a group needs therefore continue, and receive the acks and the
+    /// purge that follow the last messages.
     ///
-    /// A voter whose replica `is_lost` never comes back, and neither does one that is no longer
-    /// `wanted`. Only this member can end the wait for them, so it continues as far as its disk
-    /// allows.
+    /// A voter never comes back if `is_lost` holds for its server, or if that server is not in
+    /// `wanted`. Only this member can end the wait for such a voter, so it continues as far as its
+    /// disk allows.
     pub fn must_keep_to_limit(
         &self,
         me: Peer,

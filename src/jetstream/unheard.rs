@@ -1,11 +1,12 @@
-//! Tracks who is waiting for a subscriber on which subject. Subjects are identified by their
-//! [`fnv_1a_64`](trunkline_base::fnv::fnv_1a_64) hash, so a collision only causes an unnecessary
-//! check.
+//! Tracks which consumers or streams are waiting for a subscriber, and on which subject. Subjects
+//! are identified by their [`fnv_1a_64`](trunkline_base::fnv::fnv_1a_64) hash, so a collision only
+//! causes an unnecessary check.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-/// The waiters, by key: either a stream's push consumers or a host's streams.
+/// A two-way index of (subject hash, waiter key) pairs. The waiters are either the push consumers
+/// of one stream, or the streams that an account has on one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Unheard {
     by_subject: BTreeSet<(u64, u32)>,

@@ -7,9 +7,9 @@
 //! length | subject | length | subject | ... | payload of the first acknowledgement
 //! ```
 //!
-//! Gain: without this, `stream-publish-window` uses 6 % more CPU time.
+//! Without this optimization, the `stream-publish-window` benchmark uses 6 % more CPU time.
 //!
-//! Invariant: all sequences in a batch have the same number of digits.
+//! Invariant: all sequences in a batch have the same number of digits, so the payload never grows.
 
 use super::{Answer, Answers, Form, Held, Waiting};
 use trunkline_base::bytes::write_decimal;
@@ -17,8 +17,8 @@ use trunkline_log::{Position, Sequence};
 
 const LENGTH_BYTES: usize = size_of::<u32>();
 
-/// Writes the acknowledgements for a run of messages. They are all queued after
-/// [`AckWriter::finish`].
+/// Writes the acknowledgements for a run of messages. The caller must call [`AckWriter::finish`] to
+/// queue the last batch.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct AckWriter<'a> {
@@ -33,7 +33,7 @@ pub(crate) struct AckWriter<'a> {
 }
 
 impl Answers {
-    /// Starts writing acknowledgements whose payloads consist of `start`, a sequence and a closing
+    /// Starts writing acknowledgements whose payloads consist of `prefix`, a sequence and a closing
     /// brace.
     #[inline]
     pub(crate) fn acks<'a>(&'a mut self, start: &'a [u8]) -> AckWriter<'a> {
@@ -54,6 +54,7 @@ impl Answers {
         let (subjects, payload) = own.split_at_mut(batch.to);
         let (length, subjects) = subjects.split_first_chunk().expect("it has a subject");
         let to = &subjects[..u32::from_ne_bytes(*length) as usize];
+        // The first acknowledgement uses the stored payload as it is. Each later one increments it.
         if std::mem::replace(&mut batch.form, Form::BegunBatch) == Form::BegunBatch {
             count_up(payload);
         }
@@ -80,7 +81,7 @@ impl Answers {
     }
 }
 
-/// Increments the decimal number that precedes the last byte.
+/// Increments the decimal number that precedes the payload's closing brace.
 #[inline]
 fn count_up(payload: &mut [u8]) {
     for digit in payload.iter_mut().rev().skip(1) {
@@ -93,7 +94,8 @@ fn count_up(payload: &mut [u8]) {
 }
 
 impl AckWriter<'_> {
-    /// Acknowledges the message with this sequence. `log_end` returns the log's end position.
+    /// Adds an acknowledgement of `sequence`, to be sent to the reply subject `subject`. `log_end`
+    /// returns the log's end position.
     #[inline]
     pub(crate) fn add(&mut self, to: &[u8], sequence: Sequence, log_end: impl Fn() -> Position) {
         let gains_digit = || sequence.is_multiple_of(10) && sequence.ilog10() > self.first.ilog10();

@@ -1,9 +1,9 @@
 //! A stream's responses to clients. Each is held back until the log is durable up to the state that
 //! it reports. *Hot path.*
 //!
-//! Responses are sent in the order in which they were created, and their positions ascend. So a
-//! single queue with one buffer holds them, and an acknowledgement needs no allocation. The
-//! acknowledgements of a run share one entry (`acks`).
+//! Responses are sent in the order in which they were created, and the log positions that they wait
+//! for ascend. So a single queue with one buffer holds them, and an acknowledgement needs no
+//! allocation. Acknowledgements of consecutive sequences share one entry (see `acks`).
 
 mod acks;
 
@@ -38,8 +38,8 @@ pub struct Answer<'a> {
 }
 
 impl Answer<'_> {
-    /// The cost of writing this response, in steps. A response with headers is a status or a copy
-    /// of a message.
+    /// The CPU cost of writing this response, in steps of the shard's work budget. Only JSON is
+    /// charged. A response with headers is a status or a copy of a message, so it has none.
     pub(super) fn price(&self) -> usize {
         if self.headers.is_empty() {
             self.payload.len() * price::JSON_BYTE
@@ -58,7 +58,10 @@ pub enum Topic {
     Copy,
     /// The confirmation of an ack from a consumer's client.
     Confirmation,
+    /// A copy of a stored message, sent under the stream's `republish` setting.
     Republished,
+    /// A message from the stream's service: a state machine, such as the MQTT session store, that
+    /// keeps its data in the stream.
     Service,
 }
 
@@ -81,6 +84,8 @@ impl Held<'_> {
     }
 }
 
+/// Describes one response in `bytes`, which is stored as its subject, headers, payload and reply
+/// subject.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     waits_for: Position,
@@ -89,9 +94,11 @@ struct Waiting {
     payload: usize,
     reply: u32,
     topic: Topic,
-    /// For an API response, the number of reviews that it may still wait for. Otherwise 0.
+    /// For an API response, the number of `expire_waits` calls left until it times out. 0 means
+    /// that it never times out.
     reviews_left: u8,
-    /// The response makes no durability promise, so it need not be replaced by an error.
+    /// Whether this is a *report*: a response that makes no durability promise, so it need not be
+    /// replaced by an error.
     is_report: bool,
     form: Form,
 }
@@ -99,7 +106,8 @@ struct Waiting {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Single,
-    /// A batch of acknowledgements. `to` is the total length of their subjects.
+    /// A batch of acknowledgements. `subject_len` is the total length of their length-prefixed
+    /// subjects.
     Batch,
     /// A partly sent batch. The payload is that of the last acknowledgement sent.
     BegunBatch,
@@ -173,8 +181,8 @@ impl Answers {
         last.is_report = is_report;
     }
 
-    /// Removes the responses whose wait has expired before they became durable. Calls `give_up`
-    /// with each of them, and whether it is a report.
+    /// Removes the responses that have timed out before becoming durable. Calls `on_timeout` with
+    /// each such response and its `is_report` flag.
     #[cold]
     pub fn review(&mut self, durable: Position, mut give_up: impl FnMut(Answer<'_>, bool)) {
         let bytes = &mut self.bytes;

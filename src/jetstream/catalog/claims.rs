@@ -1,4 +1,5 @@
-//! The subjects that streams have claimed. Claims can overlap only after a crash.
+//! The subjects that an account's streams capture. A stream *claims* its subjects, so that no other
+//! stream can use them. Claims can overlap only after a crash.
 
 use crate::errors::{ApiError, STREAM_SUBJECT_OVERLAP};
 use crate::patterns::{Comparison, Patterns};
@@ -13,8 +14,8 @@ impl Claims {
     /// Claims all subjects of a stream. They must not overlap each other.
     ///
     /// # Errors
-    /// If a subject overlaps another stream's, or the comparison reaches its limit. Nothing is
-    /// claimed in that case.
+    /// If a subject overlaps another stream's, or the overlap check exceeds the work limit of
+    /// `comparison`. Nothing is claimed in that case.
     pub fn add(&mut self, subjects: &[String], comparison: Comparison<'_>) -> Result<(), ApiError> {
         for subject in subjects {
             if self

@@ -2,11 +2,11 @@
 //! a stream can be created. *Control path.*
 //!
 //! The catalog lives on one shard, which serializes competing requests for a name or subject. It
-//! responds to requests that need no log, and passes the others to the stream's host as an
-//! [`Order`].
+//! responds to requests that need no log, and passes the others as a [`HostOperation`] to the
+//! stream's host (the part that runs the account's streams on one shard).
 //!
-//! Invariant: no request can make two streams capture the same message. A crash can
-//! ([`Claimed::Shared`]).
+//! Invariant: no request can make two streams capture the same message. Only a crash can cause that
+//! (see [`ClaimStatus::Shared`]).
 
 mod claims;
 mod placement;
@@ -62,8 +62,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Reads the entry from a log's states. Returns `None` if they contain no readable
-    /// configuration.
+    /// Reads the entry from a log's states (the named values that it stores besides its messages).
+    /// Returns `None` if they contain no readable configuration.
     pub fn read(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Entry> {
         let (config, created) = UnloadedStream::config_in(states)?;
         Some(Entry { config, created })
@@ -75,8 +75,8 @@ impl Entry {
 pub enum Claimed {
     Alone,
     /// The subjects overlap another stream's. One stream took subjects over from the other, and the
-    /// server crashed before both had persisted that. Both store those messages until a client
-    /// repeats its request.
+    /// server crashed before both had persisted that. Both streams store the matching messages
+    /// until the client repeats its request.
     Shared,
 }
 
@@ -92,7 +92,7 @@ pub struct Reserved {
 pub enum Decision {
     Answer(Vec<u8>),
     Refuse(ApiError),
-    /// The stream's host executes the order and responds.
+    /// The stream's host executes the operation and responds.
     Order(Order),
     /// The response needs information from the hosts of these streams. [`Catalog::list`] builds it.
     List {
@@ -204,9 +204,10 @@ impl Catalog {
         let mut config = read_new(request, server)?;
         let name = request.call.stream;
         if request.call.kind == Kind::Restore && (2..=5).contains(&config.num_replicas) {
-            // The backup is from a cluster.
+            // The backup was taken in a cluster, but a standalone server has only one replica.
             config.num_replicas = 1;
         }
+        // The account must have limits for the single-replica tier.
         self.limits.of_replicas(1).ok_or(errors::NO_LIMITS)?;
         let others = self.streams.len() - usize::from(self.streams.contains_key(name));
         let max = StreamConfig::limit(self.limits.max_streams).filter(|max| *max > 0);
@@ -435,7 +436,7 @@ impl Catalog {
         crate::config::check_reservation(&self.limits, storage, bytes, by_account, unreserved)
     }
 
-    /// Changes a stream's reservation from `before` to what `config` requires.
+    /// Changes a stream's reservation from `old_bytes` to what `config` requires.
     fn reserve(&mut self, config: &StreamConfig, before: u64) -> Result<(), ApiError> {
         let storage = config.storage;
         let bytes = reservation(config);
@@ -500,7 +501,7 @@ pub fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, 
     Ok(config)
 }
 
-/// The size of the client-controlled parts of a configuration.
+/// Estimates the JSON size of the client-controlled parts of a configuration.
 pub fn shown_bytes(config: &StreamConfig) -> usize {
     let origins = config
         .origins()
@@ -534,6 +535,7 @@ impl Reserved {
     }
 }
 
+/// Parses the JSON body of a request.
 pub fn read<T: DeserializeOwned>(body: &[u8], server: &Server) -> Result<T, ApiError> {
     json::read(body, server.unknown_fields).map_err(|text| errors::INVALID_JSON.with(text))
 }

@@ -1,9 +1,10 @@
 //! Tracks which shard hosts each stream of an account. *Control path.*
 //!
-//! A new stream goes to the shard with the fewest streams of its account, preferring the front's
-//! shard. So an account with one stream uses one shard, and a shard without streams has no host.
-//! The placement is not persisted: every start chooses again, and a stream may move later because
-//! of its load.
+//! A new stream goes to the shard with the fewest streams of its account, preferring the shard of
+//! the frontend (the part that takes the account's API requests). So an account with one stream
+//! uses one shard, and a shard without streams needs no host (the part that runs the account's
+//! streams there). The placement is not persisted: every start chooses again, and a stream may move
+//! later because of its load.
 
 use crate::ids::StreamId;
 use std::collections::BTreeMap;
@@ -23,7 +24,7 @@ pub(crate) struct Placement {
 pub(crate) struct Placed {
     pub(crate) id: StreamId,
     pub(crate) host: ShardId,
-    /// Whether the catalog has the configuration of the open stream.
+    /// Whether the stream has been opened, so that the catalog has its configuration.
     pub(crate) is_open: bool,
     /// Number of catalog requests that are waiting at the host for the stream to load.
     pub(crate) requests_away: usize,
@@ -42,6 +43,8 @@ impl Placement {
     /// Chooses the shard for a new stream.
     pub(crate) fn choose(&self) -> ShardId {
         let shards = || (0..=u8::MAX).take(self.counts.len()).map(ShardId);
+        // `min_by_key` returns the first minimum, so starting at the frontend's shard makes it win
+        // ties.
         let from_front = shards().skip(self.front.index()).chain(shards());
         let emptiest = from_front.min_by_key(|shard| self.counts[shard.index()].unwrap_or(0));
         emptiest.unwrap_or(self.front)

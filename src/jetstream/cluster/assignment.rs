@@ -1,9 +1,10 @@
-//! The catalog's record of one stream, and how a report from the stream's leader changes it.
+//! The record of one stream in the catalog (the replicated state of the meta group), and how a
+//! report from the stream's leader changes it.
 //!
 //! Invariants
 //! - `wanted` is a subset of `active`, which is a subset of `holders`.
-//! - A server leaves `active` only after the stream's leader has reported that it has no member
-//!   there.
+//! - A server leaves `active` only after the stream's leader has reported that the Raft group has
+//!   no member on that server.
 
 use super::messages::{Base64Bytes, LeaderReport};
 use crate::catalog::Entry;
@@ -27,6 +28,7 @@ pub struct Assignment {
     pub revision: u64,
     /// The configuration before an update that the stream's leader has not confirmed yet.
     pub previous: Option<StreamConfig>,
+    /// The servers that should run a replica once any move or scaling has finished.
     pub wanted: Vec<Peer>,
     /// The servers that run a replica.
     pub active: Vec<Peer>,
@@ -36,33 +38,36 @@ pub struct Assignment {
     pub voters: Vec<Peer>,
     /// An index that the group committed with these voters.
     pub committed: u64,
-    /// A sequence that the stream is known to have reached, in case all replicas lose everything.
+    /// A sequence that the stream is known to have reached, kept here in case all replicas lose all
+    /// their data.
     #[serde(skip_serializing_if = "is_default")]
     pub reached: u64,
     /// The number of the stream's Raft group, or 0 if it has always had a single replica.
     pub group: u64,
-    /// During a restart without some voters: the group that last served, which is now closed.
+    /// During a restart without some voters: the number of the last group that served clients,
+    /// which is now closed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub closed_group: Option<u64>,
-    /// The server that creates the stream or its group, and the only boot id under which it may do
-    /// so.
+    /// The founder (the server that creates the stream or its group) and its boot id. The founder
+    /// may only create them while it runs under that boot id, so not after a restart.
     pub founder: Option<(Peer, u64)>,
     /// The servers and the configuration from before an unfinished move or scaling.
     pub origin: Option<(Vec<Peer>, StreamConfig)>,
     /// While the founder is restoring the stream from a backup: the reply subject of that request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore_for: Option<Base64Bytes>,
-    /// For an adopted stream: its last sequence at the time of adoption.
+    /// For a stream that the cluster adopted from a standalone server: its last sequence at the
+    /// time of adoption.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub adopted_at: Option<u64>,
     /// During a restart of the group: what the founder may lack.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loss: Option<LostEnd>,
-    /// The holders that were absent when the stream continued with a loss. They set their files
-    /// aside.
+    /// The holders that were absent when the stream continued with a loss. When they return, they
+    /// set their files aside instead of deleting them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub bypassed: Vec<Peer>,
-    /// An operator has abandoned a replica while the stream had no leader.
+    /// Whether an operator has abandoned a replica while the stream had no leader.
     pub is_forced: bool,
     /// The servers whose replicas the operator has abandoned.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -74,7 +79,7 @@ pub struct Assignment {
     /// Set together with `loss`: the absent voters that can prove that nothing was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub witnesses: Option<Witnesses>,
-    /// For a stream created with several replicas: the lowest number that no other stream had at
+    /// For a stream created with several replicas: the lowest ordinal that no other stream had at
     /// that time. All servers derive the stream's shard from it. Earlier versions neither set nor
     /// preserve it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -113,7 +118,8 @@ impl LostEnd {
 }
 
 impl Assignment {
-    /// The subjects that the stream claims.
+    /// The subjects that the stream claims, including those of the previous configuration while an
+    /// update is unconfirmed.
     pub fn subjects(&self) -> Vec<String> {
         let mut all: Vec<String> = self
             .previous
@@ -196,6 +202,8 @@ impl Assignment {
         if is_same {
             return;
         }
+        // A stream without a Raft group needs one in order to move. Its only server founds that
+        // group.
         if let (0, Some(only)) = (self.group, self.active.first().copied()) {
             self.group = 1;
             self.founder = Some((only, boot_of(only)));
@@ -225,6 +233,7 @@ impl Assignment {
         let spare = self.active.iter().rev();
         let spare = spare.filter(|it| !self.wanted.contains(it));
         let mut all: Vec<Peer> = self.wanted.iter().chain(spare).copied().collect();
+        // Among the wanted servers, voters sort first, so that truncation keeps them.
         all[..self.wanted.len()].sort_cold_by_key(|it| !self.voters.contains(it));
         all.truncate(self.replicas());
         if all.len() != self.wanted.len() {
@@ -250,6 +259,7 @@ impl Assignment {
             new.previous = None;
             return Some(new);
         }
+        // The leader has rejected the configuration: delete a new stream, or revert an update.
         if report.refusal.is_some() {
             match (self.phase, new.previous.take()) {
                 (Phase::Creating, _) => new.phase = Phase::Deleted,

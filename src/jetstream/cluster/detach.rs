@@ -4,8 +4,8 @@
 //! All entries of its Raft log are applied, including those not known to be committed, because the
 //! leader may have acknowledged them.
 //!
-//! Invariant: the log keeps its mark until it has all entries, so a repeated attempt never applies
-//! an entry twice.
+//! Invariant: the stream's log keeps its record of the applied index until all Raft entries have
+//! been applied, so a repeated attempt never applies an entry twice.
 
 use crate::stream::save_as_single;
 use trunkline_consensus::{Next, Saved, Suspicion};
@@ -14,17 +14,18 @@ use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, LossCause, MARK
 /// The result of detaching a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detached {
-    /// A stream with everything that its server had.
+    /// The stream has all the data that its replica had.
     Whole,
-    /// A stream that may lack the newest changes, because its Raft log is damaged or missing.
+    /// The stream may lack the newest changes, because its Raft log is damaged or missing.
     WithoutEntries,
-    /// Not a stream, because it has no configuration, as before its first snapshot.
+    /// The replica cannot become a stream, because it has no configuration. This is the case before
+    /// it has received its first snapshot.
     Unusable,
 }
 
-/// Applies the member's entries, and removes all cluster state. `work` executes the log's file
-/// operations until none are left, and returns whether there were any. Returns `None` on an I/O
-/// failure.
+/// Applies the entries of the saved Raft member to `log`, and removes all cluster state. `run_io`
+/// executes the log's file operations until none are left, and returns whether there were any.
+/// Returns `None` on an I/O failure.
 pub fn detach(
     log: &mut Log,
     saved: Option<Saved>,
@@ -62,7 +63,8 @@ pub fn detach(
     (log.durable() == log.end()).then_some(result)
 }
 
-/// Returns whether all entries were valid.
+/// Applies the Raft entries that `log` lacks. Returns whether all of them were valid, or `None` on
+/// an I/O failure.
 fn apply_entries(
     log: &mut Log,
     saved: &Saved,

@@ -1,7 +1,10 @@
 //! The messages that coordinators and hosts exchange. *Control path.*
 //!
-//! Between servers they are encoded as JSON, and unknown fields are ignored. The first byte
-//! distinguishes them from Raft frames. Within a server, they are passed as plain values.
+//! Each server has one coordinator, which keeps it in the cluster. A host runs an account's streams
+//! on one shard. The catalog is the replicated state of the meta group. A bare `u64` in a message
+//! usually is a stream's number. Between servers, the messages are encoded as JSON, and unknown
+//! fields are ignored. The first byte distinguishes them from Raft frames. Within a server, they
+//! are passed as plain values.
 
 use super::Assignment;
 use crate::api::ApiCounts;
@@ -54,7 +57,9 @@ pub struct ClientRequest {
     pub is_for_any_replica: bool,
     /// How many times the request has been forwarded.
     pub hops: u8,
-    /// The ticket under which the front awaits a receipt. 0 for none, as from earlier versions.
+    /// The id under which the frontend (which took the request from the client) awaits a receipt,
+    /// confirming that the request was answered. It is 0 if there is none, as in requests from
+    /// earlier versions.
     pub ticket: u64,
     /// In an account info request: the streams that this server's clients changed most recently.
     /// The meta leader queries them for current usage, so that a client sees its own changes.
@@ -76,7 +81,8 @@ pub enum ControlMessage {
     Updates(Peer, Vec<StatusUpdate>),
     /// To the meta leader, if its heartbeat says that it accepts definitions.
     Redefined(Peer, DefinitionChanges),
-    /// A response to the survey with this number: the stream's usage, and its info for a list.
+    /// The response to a usage query (`Survey`). Holds the query's number, the stream's usage and,
+    /// for a list request, the stream's info.
     Surveyed(u64, StreamUsage, Option<serde_json::Value>),
     /// Asks the leader of the stream with this number to transfer leadership to the given server.
     /// Since 0.6.
@@ -87,7 +93,7 @@ pub enum ControlMessage {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToReplica {
     Request(Box<ClientRequest>),
-    /// Answered with [`ControlMessage::Surveyed`].
+    /// A query for the stream's usage, which is answered with [`ControlMessage::Surveyed`].
     Survey {
         number: u64,
         from: Peer,
@@ -112,7 +118,7 @@ pub enum StatusUpdate {
     Replica(ReplicaStatus),
     /// The server has no files of the stream with this number.
     Gone(u64),
-    /// The server offers a stream from its standalone time for adoption.
+    /// The server offers the cluster a stream that it created while it was standalone.
     Adopt(Box<Assignment>),
     /// The cluster cannot adopt the stream with this number, and must not adopt it later.
     Decline(u64),
@@ -135,7 +141,8 @@ pub struct LeaderReport {
     /// The leader has recently recorded messages as lost to corruption, which a departing server
     /// may still have.
     pub has_damage_loss: bool,
-    /// The leader's revision and configuration, if a rescued catalog has lost them.
+    /// The leader's revision and configuration, if the catalog lost them in a rescue (continuing
+    /// without a majority).
     pub later_config: Option<(u64, Box<StreamConfig>)>,
     /// Why the leader cannot apply the configuration.
     pub refusal: Option<ApiError>,
@@ -166,30 +173,33 @@ pub struct ReplicaStatus {
     /// Its member id in that group, and the term and index of its last entry, unless they are lost.
     pub log: Option<(u64, (u64, u64))>,
     pub members: Members,
-    /// The membership as of its last entry, which may be committed. `None` from earlier versions.
+    /// The membership as of the replica's last entry, which may or may not be committed. `None`
+    /// from earlier versions.
     pub last_members: Option<Members>,
-    /// Its files are intact, and it votes under the id in `log`.
+    /// Whether the replica's files are intact, and it votes under the id in `log`.
     pub is_whole: bool,
-    /// It may have lost entries that were acknowledged before their fsync.
+    /// Whether the replica may have lost entries that were acknowledged before their fsync.
     pub is_suspect: bool,
-    /// Its server's last write is incomplete. Most likely that write was never acknowledged.
+    /// Whether the last write of the replica's server is incomplete. Most likely that write was
+    /// never acknowledged.
     pub is_torn: bool,
-    /// The term and index of the last entry up to which it can give a new group every entry. `None`
-    /// if its files do not match its Raft log, and from releases before 0.6.
+    /// The term and index up to which the replica can supply a new group with every entry, without
+    /// gaps. `None` if its files do not match its Raft log, and from releases before 0.6.
     pub reach: Option<(u64, u64)>,
     /// Its files have damage that cannot be repaired.
     pub is_damaged: bool,
-    /// It is the founder chosen by the meta leader, but will not establish the group.
+    /// Whether the meta leader chose this replica to found a new group, but the replica will not do
+    /// so.
     pub has_given_up_founding: bool,
-    /// It has found a leader, so all statuses of its stream are obsolete. `knows` is then zero,
-    /// which makes releases before 0.6 ignore the status.
+    /// Whether the replica has found a leader, so all statuses of its stream are obsolete. `knows`
+    /// is then zero, which makes releases before 0.6 ignore the status.
     pub has_leader: bool,
-    /// Its stream is open.
+    /// The replica's stream is open, so it can found a new group.
     pub can_found: bool,
 }
 
 impl ReplicaStatus {
-    /// Orders replicas by how much of the history they can give a new group.
+    /// A sort key that ranks replicas by how much of the history they can give a new group.
     pub fn rank(&self) -> (bool, u64, Option<(u64, u64)>, u64) {
         (self.applied > 0, self.group, self.reach(), self.applied)
     }
@@ -211,7 +221,7 @@ pub struct StreamUsage {
     pub number: u64,
     pub bytes: u64,
     pub consumers: usize,
-    /// The group and term of the reporting leader.
+    /// The group and term of the leader that sent the report.
     pub lead: (u64, u64),
     /// The bytes of `max_index` and of `max_asset_memory` that the replica uses.
     #[serde(default)]
@@ -255,8 +265,8 @@ pub enum HostEvent {
     Resigned(u64),
     /// This stream is ready to move to the given shard. The coordinator may ignore the request.
     WantsMove(u64, ShardId),
-    /// The two responses to [`HostCommand::Move`]: `Arrived` from the new host, `Stayed` from the
-    /// old one.
+    /// The two responses to [`HostCommand::Move`]: `MoveCompleted` from the new host, `MoveAborted`
+    /// from the old one.
     Arrived(u64),
     Stayed(u64),
     /// The files of this stream are gone.
@@ -273,8 +283,8 @@ pub enum HostEvent {
 #[derive(Debug)]
 pub enum HostCommand {
     Peers(Arc<Peers>),
-    /// Assigns a stream. Includes its files as found at startup (the first time only) and its
-    /// mirrors.
+    /// Assigns a stream. Includes its files as found at startup (the first time only) and the
+    /// assignments of its mirrors.
     Assign(
         Arc<Assignment>,
         Arc<AccountCapacity>,
@@ -295,9 +305,9 @@ pub enum HostCommand {
     Move(u64, ShardId),
     /// The usage of the account's streams that this host does not lead.
     Elsewhere(Box<BytesByTier>),
-    /// A response for the front. The flag is `true` for an error response.
+    /// A response for the frontend. The flag is `true` for an error response.
     Answer(Box<ClientRequest>, Vec<u8>, bool),
-    /// For the front: the tickets of requests that have been answered.
+    /// For the frontend: the tickets of requests that have been answered.
     Receipts(Vec<u64>),
 }
 

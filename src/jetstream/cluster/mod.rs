@@ -1,9 +1,10 @@
 //! Types for clustered JetStream that the stream hosts (`host`) and each server's `coordinator`
 //! share.
 //!
-//! The *catalog* is the replicated log of the meta group, with one state per stream and per server.
-//! Each server has a *coordinator*, which maintains its copy and instructs the server's hosts which
-//! replicas to run. The coordinator that is meta leader decides requests.
+//! The *catalog* is the replicated log of the meta group, with one record per stream and one per
+//! server. Each server has a *coordinator*, which maintains the server's copy of the catalog, and
+//! instructs the server's hosts which replicas to run. A *host* runs an account's streams on one
+//! shard. The meta leader's coordinator decides API requests.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -46,6 +47,6 @@ pub fn is_for_stream(call: &Call<'_>) -> bool {
     call.handler() == Handler::Host || call.is_stepdown()
 }
 
-/// Replaces the opening brace in the definition of a consumer that was deleted while its stream was
-/// offline. The stream deletes the consumer when it comes back.
+/// Marks a consumer that was deleted while its stream was offline, by replacing the opening brace
+/// of its JSON definition. When the stream comes back online, it deletes the consumer.
 pub const DELETED_MARK: &[u8] = br#"{"deleted":true,"#;

@@ -11,8 +11,8 @@ use trunkline_consensus::{Peer, Peers};
 /// A follower that lacks at most this many committed entries counts as current. Under load, some
 /// entries are always in flight.
 const LAG_MAX: u64 = 8;
-/// A follower that has been silent for longer is not current, even if its server is up. The server
-/// may have come back without the replica.
+/// A follower that has been silent for longer than this is not current, even if its server is up.
+/// The server may have come back without the replica.
 const SILENCE_MAX: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Converts a replica's state into API values.
@@ -85,7 +85,8 @@ impl ReplicaView<'_> {
         };
         let is_voter = member.is_some_and(|member| member.is_voter);
         let is_joining = group.is_joining(peer);
-        // In a quiescent group, a server's heartbeats count as activity of its members.
+        // A quiescent (idle) group sends no Raft heartbeats, so a server's own heartbeats count as
+        // activity of its members.
         let silence = progress
             .and_then(|progress| progress.silence)
             .unwrap_or_default();
@@ -109,7 +110,8 @@ impl ReplicaView<'_> {
         }
     }
 
-    /// Why a log that has applied the entries up to `applied` is not current.
+    /// Returns why this replica is not current, or `None` if it is. `applied` is the index of the
+    /// last entry that it has applied.
     pub(crate) fn trouble(&self, applied: u64) -> Option<&'static str> {
         let group = &self.0.group;
         Some(if group.leader().is_none() {
@@ -127,6 +129,7 @@ impl ReplicaView<'_> {
         })
     }
 
+    /// Builds the monitor's report on this replica's Raft group.
     pub fn report(
         &self,
         name: String,

@@ -1,11 +1,12 @@
-//! Reports on a cluster for the monitor: on the meta group, and on each replica. *Control path.*
+//! The data that the monitoring endpoints show about the meta group and about each replica. The
+//! *catalog* is the meta group's replicated state. *Control path.*
 
 use crate::api::{ApiCounts, Cluster};
 use crate::config::{Retention, Storage};
 use crate::json::Time;
 use std::time::Duration;
 
-/// One coordinator's view of the cluster.
+/// One server's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct CatalogReport {
     /// The cluster's name, the meta leader, and all other servers.
@@ -19,7 +20,7 @@ pub struct CatalogReport {
     /// The server is a voter in the meta group, the group has a leader, and all committed entries
     /// are applied.
     pub is_current: bool,
-    /// A rescue was requested and has not finished.
+    /// A rescue (continuing the catalog without a majority) was requested and has not finished.
     pub is_rescuing: bool,
     /// Number of requests waiting on this server.
     pub pending_requests: usize,
@@ -32,21 +33,21 @@ pub struct CatalogReport {
     /// The absent servers that are delaying the founding of a cluster, although enough others are
     /// present.
     pub awaited: Option<String>,
-    /// The server is only waiting for those servers, and has no streams. A rollout may proceed to
-    /// the next server.
+    /// Whether the server is only waiting for `awaited_servers`, and has no streams. A rollout may
+    /// proceed to the next server.
     pub is_standing_by: bool,
-    /// The catalog was recently continued from this server, without a majority.
+    /// Whether a recent rescue continued the catalog from this server's copy, without a majority.
     pub was_rescued: bool,
     pub left_out: Vec<LeftOutReport>,
     /// On the meta leader: some of the streams that are waiting without a leader.
     pub waits: Vec<WaitReport>,
     /// The account and name of each stream whose local replica was recently found to have forked.
     pub forked: Vec<(String, String)>,
-    /// How long the disk has had pending work without progress, once that is too long to be a
-    /// pause.
+    /// How long the disk has had pending work without progress. `None` unless that time is too long
+    /// for an ordinary pause.
     pub disk_stuck_for: Option<std::time::Duration>,
-    /// How the server's clock differs from the others, as the predicate of a sentence about the
-    /// server.
+    /// How the server's clock differs from the others, as text that follows the server's name in a
+    /// message.
     pub clock_skew: Option<String>,
 }
 
@@ -66,7 +67,7 @@ pub struct LeftOutReport {
 pub struct WaitReport {
     pub account: String,
     pub stream: String,
-    /// What the stream is waiting for, as the predicate of a sentence.
+    /// What the stream is waiting for, as text that follows the stream's name in a message.
     pub why: String,
 }
 
@@ -89,7 +90,7 @@ pub struct StrandedReport {
 pub struct LetterSubjects {
     /// Pairs of account and subject.
     pub subjects: Vec<(String, String)>,
-    /// The catalog state at which the next page starts.
+    /// The name of the catalog record at which the next page starts.
     pub next: Option<Box<[u8]>>,
 }
 
@@ -151,7 +152,7 @@ pub struct MemberReport {
     pub is_voter: bool,
     /// Known only on the leader.
     pub last_replicated_index: u64,
-    /// Time since the member's last frame.
+    /// Time since the member's last Raft message.
     pub last_seen: Option<Duration>,
 }
 

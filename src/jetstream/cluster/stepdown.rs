@@ -15,8 +15,8 @@ struct StepdownRequest {
     placement: Option<Placement>,
 }
 
-/// Returns the member that satisfies the request in `body`. Returns `None` if the request has no
-/// placement, and no other member can lead.
+/// Returns the id of a member that satisfies the placement in the request `body`. Returns `None` if
+/// the request has no placement, and no other member can lead.
 ///
 /// # Errors
 /// The same errors as nats-server, if the request is invalid or no member satisfies it.

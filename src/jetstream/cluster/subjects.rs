@@ -1,7 +1,7 @@
 //! The system account subjects on which the servers of a cluster communicate.
 //!
-//! Apart from those for heartbeats, they contain the cluster's id. So two clusters that are routed
-//! together by mistake do not act on each other's frames.
+//! Except for heartbeats and presence, the subjects contain the cluster's id. So two clusters that
+//! are routed together by mistake do not act on each other's messages.
 
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::subject::REPLICATION_PREFIX;
@@ -12,17 +12,19 @@ pub const PREFIX: &str = REPLICATION_PREFIX;
 
 pub const BEATS: &str = "$NRG.TL.beat";
 
-/// Nothing is published to this subject. The subscription disappears with its server's links, which
-/// lets the other servers detect the failure immediately.
+/// The subject to which a server subscribes to show that it is up. Nothing is published to it. The
+/// subscription disappears with its server's links, which lets the other servers detect the failure
+/// immediately.
 pub fn presence(boot: u64) -> String {
     format!("{PREFIX}up.{boot:x}")
 }
 
+/// The subject for messages to a server's coordinator, which keeps that server in the cluster.
 pub fn coordinator(cluster: u64, server: Peer) -> String {
     format!("{PREFIX}{cluster:x}.{:x}", server.0)
 }
 
-/// The subject for the frames of a stream's group.
+/// The subject on which `server` receives the Raft messages of a stream's group.
 pub fn replica(cluster: u64, server: Peer, stream: u64) -> String {
     format!("{PREFIX}{cluster:x}.{:x}.{stream:x}", server.0)
 }

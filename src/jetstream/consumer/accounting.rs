@@ -1,12 +1,14 @@
-//! Records in a consumer's ledger what the stream and the user do to its messages, and decides
-//! which of that is lost work. *Hot path* of removals.
+//! Updates a consumer's ledger, which counts the outcome of each message, when the stream or a user
+//! removes messages. Also decides which removals are *lost work*: messages that a client should
+//! have processed, but never will. *Hot path* of removals.
 
 use super::progress::Recount;
 use super::{Consumer, Moment};
 use trunkline_api::ledger::{Cause, ConsumerLedger, LostWork};
 use trunkline_log::Sequence;
 
-/// Followed by a consumer's name, this is the name of the state that stores its lost work.
+/// The prefix of the name under which a consumer's lost work is saved in the stream's log. The
+/// consumer's name follows it.
 pub const LOST_WORK_PREFIX: &[u8] = b".ledger.";
 
 /// Returns the name of the state that stores a consumer's lost work.
@@ -67,7 +69,8 @@ impl Consumer {
         }
     }
 
-    /// Whether `cause` loses work. It can only do so if clients rely on receiving every message.
+    /// Whether a removal with this `cause` counts as lost work. That is only possible if clients
+    /// rely on receiving every message.
     #[inline]
     fn is_loss(&self, cause: Cause) -> bool {
         let is_queue = self.terms.releases;
@@ -83,7 +86,8 @@ impl Consumer {
         }
     }
 
-    /// Records that the number of undelivered messages has changed, or will once they are counted.
+    /// Records that the number of undelivered messages has changed by an unknown amount. The ledger
+    /// is updated as soon as the consumer has counted them again.
     pub(super) fn begin_recount(&mut self, why: Recount) {
         self.progress.ledger_mut().begin_recount(why);
         self.end_recount_if_prepared();

@@ -18,7 +18,7 @@ pub(super) enum Ack<'a> {
     Next(&'a [u8]),
     /// `+TERM`: never redeliver the message. Holds the reason.
     Terminate(&'a [u8]),
-    /// The worker's server reports that the worker has disconnected.
+    /// The client that received the message has disconnected. Its server sends this on its behalf.
     Disconnected,
     /// Any other body. nats-server ignores it, but still replies.
     Other,

@@ -1,10 +1,10 @@
-//! A fast path for consecutive plain acks. *Hot path.*
+//! A fast path for consecutive plain acks (`+ACK`, `+OK` or an empty body). *Hot path.*
 //!
 //! Each ack removes its message from the pending set, but the ack floor, the progress log and the
 //! stream are updated only once per range of sequences. An ack that matches no pending message
 //! takes the general path.
 //!
-//! Without this, `stream-consume-ack` uses 84 % more CPU time.
+//! Without this path, the `stream-consume-ack` benchmark uses 84 % more CPU time.
 
 use super::config::AckPolicy;
 use super::progress::AckedRange;
@@ -57,6 +57,8 @@ impl Consumer {
         self.settle_range(range, true, time.now, outputs);
     }
 
+    /// Updates the ack floor, the progress log and the stream for a range of acked sequences.
+    /// `is_last` is set if no further range follows on the fast path.
     #[inline]
     fn settle_range(
         &mut self,

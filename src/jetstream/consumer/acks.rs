@@ -1,8 +1,8 @@
 //! Handles all kinds of acks. *Hot path.*
 //!
-//! A message is looked up by its stream sequence. The other numbers in an ack subject are merely
-//! echoed by the client. Of those, only the delivery count matters, because it reveals an ack for
-//! an earlier delivery.
+//! To *settle* a message is to remove it from the pending set for good. A message is looked up by
+//! its stream sequence. The other numbers in an ack subject are merely echoed by the client. Of
+//! those, only the delivery count matters, because it reveals an ack for an earlier delivery.
 
 use super::ack::Ack;
 use super::activity::Retry;
@@ -49,7 +49,8 @@ impl Consumer {
         }
         self.answer_for_lingering(numbers, &ack, time.now);
         match ack {
-            // The worker that holds the later delivery controls the key.
+            // With per-key ordering, ignore these acks for an earlier delivery. The worker that
+            // holds the latest delivery controls the message's key.
             Ack::Again(_) | Ack::Progress | Ack::Terminate(_)
                 if self.orders_keys() && self.is_superseded(numbers) => {}
             Ack::Disconnected => self.shorten_ack_wait(numbers, time.now),
@@ -184,7 +185,7 @@ impl Consumer {
         if let Some(entry) = settled.as_ref().filter(|_| may_sample) {
             self.sample(entry, now, outputs);
         }
-        // An ack can also arrive after the message was given up.
+        // An ack can also arrive after the message has exhausted its deliveries.
         if self.progress.forget_given_up(sequence, now) || settled.is_some() {
             self.release(sequence, sequence, outputs);
         } else if self.terms.releases {
@@ -192,8 +193,8 @@ impl Consumer {
         }
     }
 
-    /// Settles a message and all earlier ones. `delivery` is the consumer sequence that was acked,
-    /// or 0.
+    /// Settles a message and all earlier ones. `consumer_sequence` is that of the acked delivery,
+    /// or 0 if it is unknown.
     pub(super) fn settle_through(
         &mut self,
         sequence: Sequence,
@@ -227,7 +228,7 @@ impl Consumer {
         false
     }
 
-    /// Queues a message for redelivery, or gives it up if it has no deliveries left.
+    /// Queues a message for redelivery, or gives up on it if it has reached `max_deliver`.
     pub(super) fn queue_redelivery(
         &mut self,
         sequence: Sequence,

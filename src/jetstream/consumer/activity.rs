@@ -1,7 +1,7 @@
 //! Tracks whether clients still use a consumer. *Off the hot path.*
 //!
 //! The inactive threshold counts from the end of the last use. A pull request counts as use while
-//! it waits, and a pending message until it is due for redelivery.
+//! it waits, and a pending message counts as use until it is due for redelivery.
 
 use super::Moment;
 use std::time::Duration;
@@ -80,7 +80,8 @@ impl Activity {
         }
     }
 
-    /// Sets the expected end of use. Only a delivery, or the end of a pull request, moves it back.
+    /// Sets the time until which the consumer is expected to be in use, which may be in the future.
+    /// Only a delivery, or the end of a pull request, moves that time earlier.
     pub(super) fn expect_until(&mut self, until: Now) {
         self.last = until;
     }
@@ -153,8 +154,8 @@ impl Activity {
         self.last_nak
     }
 
-    /// Returns the time since which there has been no delivery, and the time since which there has
-    /// been no ack of either completion or progress.
+    /// Returns the time of the last delivery, and the time of the last ack, counting in-progress
+    /// acks. Both default to the time when the consumer started.
     pub(super) fn quiet_since(&self) -> [Now; 2] {
         [
             self.last_delivery,
@@ -169,8 +170,8 @@ impl Activity {
         [delivery, self.last_ack]
     }
 
-    /// Returns when the consumer expires unless it is used before then. `last_due` gives the latest
-    /// ack deadline of its pending messages.
+    /// Returns when the consumer expires unless it is used before then. `last_ack_deadline` gives
+    /// the latest ack deadline of its pending messages.
     pub(super) fn ends_at(&self, last_due: impl FnOnce() -> Option<Now>) -> Now {
         if self.threshold.is_zero() || self.next_look.is_some() {
             return Now::NEVER;

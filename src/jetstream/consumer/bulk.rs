@@ -1,5 +1,5 @@
-//! Bulk acks, which cover many messages at once. Only the NATS Streaming adapter sends them. *Hot
-//! path* of the adapter.
+//! Bulk acks, which cover many messages at once. Only the adapter (the part that serves NATS
+//! Streaming clients on top of JetStream) sends them. *Hot path* of the adapter.
 
 use super::output::Output;
 use super::progress::Ending;
@@ -14,11 +14,12 @@ pub const BULK_CLIENT_PREFIX: &str = "$STAN.";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Bulk {
+    // Acknowledge the listed messages.
     Done = b'+',
     /// Redeliver the messages, because their client has left. No advisory is published.
     Again = b'-',
-    /// Redeliver everything, because the adapter holds no pending message and no pull request. The
-    /// body lists no sequences.
+    /// Redeliver everything, because the adapter has none of the pending messages, and no
+    /// outstanding pull request. The body lists no sequences.
     AllAgain = b'*',
 }
 
@@ -69,10 +70,12 @@ impl Consumer {
             Bulk::Again => sequences.for_each(|it| self.queue_redelivery(it, now, outputs)),
             Bulk::AllAgain => {
                 if let Side::Pull(requests) = &mut self.side {
-                    // A failed server appears to be subscribed until its routes time out.
+                    // Drop the adapter's old pull requests. If its server has failed, they still
+                    // appear to have a subscriber until that server's routes time out.
                     requests.drop_if(|reply| reply.starts_with(BULK_CLIENT_PREFIX.as_bytes()));
                 }
-                // JetStream clients may still be processing some of the messages.
+                // If ordinary JetStream clients also use this consumer, they may still be
+                // processing some of the messages.
                 if !self.has_other_clients {
                     self.progress.deliver_first_again(REDELIVERIES_MAX);
                 }

@@ -77,7 +77,7 @@ impl Consumer {
         self.forget(sequence, why, time, outputs);
     }
 
-    /// Handles the removal of the log's leading segment, in which `matching` messages matched the
+    /// Handles the removal of the log's oldest segment, in which `matching` messages matched the
     /// filter.
     pub fn dropped(
         &mut self,
@@ -118,7 +118,7 @@ impl Consumer {
 
         self.count_unacknowledged(sequence, why.cause(), time);
         if !entry.is_due() && !self.config.is_push() {
-            // A client was processing the message until now.
+            // A client was processing the message until now, which counts as activity.
             self.activity.seen(time.now);
         }
         if why.is_reported() {
@@ -138,7 +138,8 @@ impl Consumer {
     /// delivered and acknowledged.
     pub fn purged(&mut self, first: Sequence, time: Moment) {
         if self.displaced.len() > 0 || self.cursor.lasts_end() > 0 {
-            // Delivering those messages will advance the positions.
+            // The consumer still has copies of displaced messages, or last-per-subject messages, to
+            // deliver. Delivering those will advance its positions.
             return;
         }
         self.cursor.skip_to(first);
@@ -196,8 +197,8 @@ impl Consumer {
         }
     }
 
-    /// Makes `inactive_threshold` count from `until`, or from the client's use if that comes
-    /// earlier.
+    /// Treats the consumer as in use until `until`. `inactive_threshold` counts from then, or from
+    /// the client's actual use if that comes earlier.
     pub(crate) fn expect_client_until(&mut self, until: Now) {
         self.activity.expect_until(until);
     }
@@ -231,7 +232,7 @@ impl Consumer {
     }
 
     /// Returns the sequence at which a reset resumes: `from`, or else the one after the ack floor.
-    /// Returns `None` while an index is being read.
+    /// Returns `None` if the answer must wait for a segment's index to be read from disk.
     ///
     /// # Errors
     /// Fails if the deliver policy does not allow `from`.

@@ -1,7 +1,8 @@
-//! Determines which messages of a short range consumers still need, from their sequences alone. A
-//! work queue or interest stream thus queries each consumer once per range. *Hot path.*
+//! Finds the messages in a short range that consumers still need, using only their sequences. A
+//! consumer's need for a message is its *claim*. A work queue or interest stream thus queries each
+//! consumer once per range, instead of once per message. *Hot path.*
 //!
-//! Without this, `stream-queue-4` uses 10 % more CPU time.
+//! Without this, the `stream-queue-4` benchmark uses 10 % more CPU time.
 
 use super::Consumer;
 use trunkline_log::Sequence;
@@ -21,7 +22,7 @@ pub struct Claims {
 pub enum Claim {
     /// A consumer needs the message.
     Needed,
-    /// No consumer needs the message, or would notice its removal.
+    /// No consumer needs the message, and none has to be notified of its removal.
     Free,
     /// The consumers must be queried with the message's subject, and notified of its removal.
     Unsure,
@@ -54,12 +55,13 @@ impl Claims {
         self.needed == self.mask_from(self.first)
     }
 
-    /// Marks every message as at least `Unsure`.
+    /// Marks every message as `Unknown`, unless it is or becomes `Needed`.
     pub fn mark_all_unsure(&mut self) {
         self.unsure = u64::MAX;
     }
 
-    /// Returns the claim on `sequence`, and the end of the run of messages with the same claim.
+    /// Returns the claim on `sequence`, and the last sequence of the run of messages with the same
+    /// claim.
     pub fn at(&self, sequence: Sequence) -> (Claim, Sequence) {
         let shift = sequence - self.first;
         let needed = self.needed >> shift;
@@ -84,11 +86,12 @@ impl Claims {
 }
 
 impl Consumer {
-    /// Adds this consumer's claims. If `is_done`, the work on these messages is finished, and a
-    /// worker does not need them. Returns the number of sequences looked up.
+    /// Adds this consumer's claims. If `is_work_done`, the work on these messages is finished, so a
+    /// consumer that serves clients does not need them. Returns the number of sequences looked up.
     pub fn claim(&self, claims: &mut Claims, is_done: bool) -> usize {
         let first = claims.first;
         let last = claims.last;
+        // In these cases, sequences alone do not show what the consumer needs.
         let is_plain = self.cursor.is_prepared() && self.cursor.lasts_end() == 0;
         if !is_plain || self.progress.given_up().overlaps(first, last) {
             claims.mark_all_unsure();

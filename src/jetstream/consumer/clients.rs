@@ -49,8 +49,8 @@ impl Consumer {
         {
             return send_status(outputs, reply, Status::PinMismatch);
         }
-        // Until the messages are counted, a no-wait request is queued and decided when its turn
-        // comes.
+        // Until the consumer has counted its remaining messages, `available` is unreliable. A
+        // no-wait request is then queued, and decided when it is served.
         if is_prepared && let Some(status) = refusal(&request, requests, ahead, interest) {
             return send_status(outputs, reply, status);
         }
@@ -115,14 +115,15 @@ impl Consumer {
             return false;
         }
         let subject = self.config.deliver_subject.as_bytes();
-        // When its heartbeats stop, a source repeats its request, and so learns the reason.
+        // A forbidden consumer counts as having no subscriber, so its heartbeats stop. A stream
+        // that sources from it then repeats its create request, and the response gives the reason.
         let is_listening = !self.is_forbidden()
             && interest.has_receiver(subject, self.config.deliver_group.as_bytes());
         self.set_listening(is_listening, time);
         !is_listening
     }
 
-    /// Whether the consumer's owner has lost a required grant.
+    /// Whether the consumer's owner has lost a grant (a permission) that the consumer requires.
     #[inline]
     pub(super) fn is_forbidden(&self) -> bool {
         matches!(self.owner_verdict, Some(Err(_)))
@@ -183,6 +184,7 @@ fn refusal(
         return None;
     }
     if ahead == 0 {
+        // A no-wait request with an expiry waits for messages after all.
         return (request.expires.0 <= 0).then_some(Status::NoMessages);
     }
     if ahead < requests.wanted() {

@@ -1,4 +1,5 @@
-//! Runs a consumer in bounded slices of work, most of which is delivery. *Hot path.*
+//! Runs a consumer in slices: bounded units of work, between which the shard does other things.
+//! Most of that work is delivery. *Hot path.*
 //!
 //! Redeliveries come first, and do not count against the limit on pending acks. New messages are
 //! delivered by `delivery_batch`. Where a batch cannot continue, this module delivers a single
@@ -92,6 +93,7 @@ struct Candidate {
 #[derive(Clone, Copy)]
 pub(super) struct DeliveryFormat {
     pub(super) headers_only: bool,
+    /// Whether the client's server must report when that client disconnects.
     pub(super) is_tracked: bool,
     pub(super) releases: bool,
 }
@@ -136,6 +138,7 @@ impl DeliveryFormat {
 
 /// Why no message can be delivered now.
 pub(super) enum Stop {
+    /// The slice must end, for the given reason.
     Rest(Rest),
     /// There are no further messages.
     End,
@@ -163,7 +166,8 @@ impl Consumer {
         if prepared == Rest::More || !self.drop_below_floor(outputs) {
             return Rest::More;
         }
-        // Requests still expire and heartbeats are still sent while the count waits for a read.
+        // Requests still expire and heartbeats are still sent while `prepare` waits for a disk
+        // read.
         let has_more_due = self.handle_timeouts(time, interest, outputs);
         let stop = match prepared {
             Rest::Idle if self.orders_keys() => self.deliver_in_order(time, log, interest, outputs),
@@ -203,8 +207,8 @@ impl Consumer {
     }
 
     /// Whether a partly filled `no_wait` pull ends with 408 instead of 404. nats-server does this
-    /// for consumers whose deliveries wait for replication. There, an ephemeral consumer is not
-    /// replicated unless it asks to be or its stream requires it.
+    /// for consumers whose deliveries wait for replication. In nats-server, an ephemeral consumer
+    /// is not replicated unless it asks to be or its stream requires it.
     fn times_out_partial_pulls(&self) -> bool {
         let is_replicated = || match self.config.num_replicas {
             0 => self.config.is_durable() || self.terms.releases,
@@ -213,7 +217,8 @@ impl Consumer {
         self.terms.has_replicas && self.awaits_acks() && is_replicated()
     }
 
-    /// Delivers with per-key ordering, and advances the search for deferred messages.
+    /// Delivers with per-key ordering, and advances the search for deferred messages (those that
+    /// were held back because their key was busy).
     fn deliver_in_order(
         &mut self,
         time: Moment,
@@ -284,8 +289,8 @@ impl Consumer {
         }
     }
 
-    /// Delivers the next message of any kind, and returns its size. `steps` is the number of
-    /// requests that this slice may still examine.
+    /// Delivers the next message of any kind, and returns its size. `request_budget` is the number
+    /// of requests that this slice may still examine.
     fn deliver_one(
         &mut self,
         time: Moment,
@@ -297,7 +302,8 @@ impl Consumer {
         let candidate = self.candidate(time, log, outputs)?;
         let format = self.format();
         let ack_pending = self.progress.pending().len();
-        // An overflow client can help with a long backlog, but not with deferred messages.
+        // `queued` decides whether a client with overflow priority is served. Such a client can
+        // help with a long backlog, but not with messages that are deferred by per-key ordering.
         let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred());
         let mut ended = Vec::new();
         match &mut self.side {
@@ -371,8 +377,8 @@ impl Consumer {
                 }
                 Lookup::Reading => return Err(Stop::Rest(Rest::Reading)),
                 Lookup::Gone | Lookup::Damaged if is_again => {
-                    // The stream reports ordinary removals, so this message was lost with a corrupt
-                    // file.
+                    // The stream would have reported an ordinary removal, so this message was lost
+                    // with a corrupt file.
                     let why = super::Removal::Single(Cause::Damaged);
                     self.removed(sequence, why, time, outputs);
                     continue;
@@ -426,6 +432,7 @@ impl Consumer {
         if !self.awaits_acks() {
             return u64::MAX;
         }
+        // A `max_ack_pending` of 0 or less means unlimited.
         let mut limit = match self.config.max_ack_pending {
             ..=0 => u64::MAX,
             limit => limit.unsigned_abs(),

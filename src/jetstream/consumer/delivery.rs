@@ -16,12 +16,12 @@ pub type ReplySubject = Arc<[u8]>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
     pub to: Recipients,
-    /// The numbers of the first message.
+    /// The delivery metadata of the first message, as encoded in its ack subject.
     pub numbers: DeliveryNumbers,
     pub sequences: Sequences,
     /// Send only the headers, with the payload size as an extra header.
     pub headers_only: bool,
-    /// Whether the worker's server must report when the worker disconnects.
+    /// Whether the receiving client's server must report when that client disconnects.
     pub is_tracked: bool,
     /// The pin ID that the client must include in its next request.
     pub pin: Option<Arc<str>>,
@@ -29,7 +29,8 @@ pub struct Delivery {
     pub copy: Option<Arc<MessageCopy>>,
     /// Copies of the batch's messages that the stream removed before they could be sent.
     pub removed: Vec<(Sequence, Arc<MessageCopy>)>,
-    /// Whether the messages are released once they are sent, because no ack follows.
+    /// Whether the consumer releases the messages (lets the stream remove them) as soon as they are
+    /// sent, because no ack will follow.
     pub releases: bool,
 }
 
@@ -48,7 +49,8 @@ pub struct Sequences {
 }
 
 impl DeliveryNumbers {
-    /// Returns the numbers of the message at `index` in a batch whose first message has `self`.
+    /// Returns the metadata of the message at `index` in a batch. `self` is the metadata of the
+    /// batch's first message.
     #[inline]
     #[must_use]
     pub fn in_batch(&self, index: u64, sequence: Sequence, time: u64) -> DeliveryNumbers {
@@ -128,8 +130,8 @@ impl Sequences {
 
 /// Supplies the messages of a batch, in ascending order.
 pub(super) trait Source<'a> {
-    /// Returns the next message, if it can be read immediately. The batch ends unless the message
-    /// is taken.
+    /// Returns the next message, if it can be read immediately. The batch ends unless the caller
+    /// then calls `consume`.
     fn offer(&mut self) -> Option<Stored<'a>>;
 
     fn taken(&mut self, sequence: Sequence);
@@ -138,7 +140,7 @@ pub(super) trait Source<'a> {
 /// What a batch delivered and how far it moved the cursor.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Outcome {
-    /// The number of previously deferred messages at the start of the batch.
+    /// The number of messages, previously held back by per-key ordering, at the start of the batch.
     pub(super) late: u64,
     /// The number of messages ahead of the cursor that were delivered or deferred. `last` is the
     /// last of them.

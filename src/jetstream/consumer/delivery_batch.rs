@@ -2,10 +2,10 @@
 //! single message is a batch of one. *Hot path.*
 //!
 //! A batch has the same effect as delivering its messages one by one. It stops before anything
-//! unusual, which `deliver` handles: a redelivery, a displaced message's copy, a pause, a read, or
-//! a request that ends without a message.
+//! unusual, which `deliver` handles: a redelivery, the copy of a message that a newer one
+//! displaced, a pause, a disk read, or a request that ends without a message.
 //!
-//! With batches of one message, `stream-consume` uses 2.8 times the CPU time.
+//! With batches of one message, the `stream-consume` benchmark uses 2.8 times the CPU time.
 
 use super::ack_subject::AckLength;
 use super::cursor::Ahead;
@@ -53,7 +53,7 @@ impl<'a> Source<'a> for Plain<'a> {
 struct BatchBuilder<'a> {
     log: &'a Log,
     format: DeliveryFormat,
-    /// The numbers of the first message, except for its sequence and timestamp.
+    /// The delivery metadata of the first message, except for its sequence and timestamp.
     numbers: DeliveryNumbers,
     ack_length: AckLength,
     /// The batch ends with the message that reaches either limit.
@@ -64,7 +64,6 @@ struct BatchBuilder<'a> {
 
 /// The messages selected for a batch.
 struct DeliveryBatch {
-    /// The numbers of the first message.
     numbers: DeliveryNumbers,
     sequences: Sequences,
     amount: Amount,
@@ -144,8 +143,8 @@ impl<'a> BatchBuilder<'a> {
 }
 
 impl Consumer {
-    /// Delivers new messages within `limit`, and returns the amount delivered. The cursor only
-    /// moves if the call delivers or searches.
+    /// Delivers new messages within `limit`, and returns the amount delivered. The cursor may move
+    /// even if nothing is delivered, because it skips messages that do not match.
     pub(super) fn deliver_batch(
         &mut self,
         limit: Amount,
@@ -178,6 +177,7 @@ impl Consumer {
         };
         let side = &mut self.side;
         let mut ended = Vec::new();
+        // Without per-key ordering, `in_order_source` hands the lookahead back as `Err`.
         let (gathered, outcome) = match self.progress.in_order(self.cursor.ahead(log), log, now) {
             Ok(mut source) => {
                 let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
@@ -247,7 +247,8 @@ impl Consumer {
         if messages == 0 || self.progress.pending().has_redeliveries() || self.replay.paces(next) {
             return None;
         }
-        // A copy must be delivered in stream order among the stored messages.
+        // The copy of a displaced message must be delivered in stream order, so the batch ends
+        // before the first such copy.
         let end = self.displaced.first().map_or(Sequence::MAX, |(at, _)| at);
         if next >= end || ready == 0 && log.position_of(next) > log.durable() {
             return None;

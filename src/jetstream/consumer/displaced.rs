@@ -1,12 +1,13 @@
-//! Copies of messages that newer ones displaced before the consumer could deliver them. *Hot path*
-//! for watchers of frequently updated keys.
+//! Copies of *displaced* messages: those that the stream removed to make way for newer ones, before
+//! the consumer could deliver them. *Hot path* for watchers of frequently updated keys.
 //!
-//! No message is delivered before it is durable. In the meantime, a stream that keeps one message
-//! per subject may replace it many times. A consumer whose clients are waiting for messages gets
-//! copies, so that the clients see every value.
+//! No message is delivered before it is durable. While a message waits for that, a stream that
+//! keeps one message per subject may replace it many times. A consumer whose clients are waiting
+//! for messages gets copies, so that the clients see every value.
 //!
 //! Invariants
-//! - Copies are of undelivered messages, and are delivered in stream order among the stored ones.
+//! - Only undelivered messages are copied. Copies and stored messages are delivered together, in
+//!   stream order.
 //! - Copies are dropped as soon as the clients fall behind.
 //! - A copy is never pending, so it cannot be redelivered.
 
@@ -31,8 +32,9 @@ pub struct MessageCopy {
 pub(super) struct Displaced {
     copies: BTreeMap<Sequence, Arc<MessageCopy>>,
     bytes: usize,
-    /// Whether the limit on pending acks was reached at the end of the last run. Capacity that the
-    /// removal of a pending message frees is for stored messages only.
+    /// Whether the limit on pending acks was reached at the end of the last `Consumer::run`. If so,
+    /// no copies are kept, even if the removal of a pending message has freed capacity since. That
+    /// capacity is for stored messages only.
     pub(super) was_full: bool,
 }
 

@@ -1,5 +1,6 @@
-//! The extra logic of consumers with per-key ordering (docs/decisions/0043). *Hot path* of such
-//! consumers.
+//! The extra logic of consumers with per-key ordering (docs/decisions/0043). A message's *key* is
+//! derived from its subject. A message is *deferred* while it waits behind an earlier message with
+//! the same key. *Hot path* of such consumers.
 //!
 //! Invariants
 //! - A message is first delivered only when its key has no other message in flight, and no earlier
@@ -67,15 +68,17 @@ impl Consumer {
             && self.progress.floor().stream_sequence < last
     }
 
-    /// Whether the messages up to `last` must be removed one by one, because the consumer needs
-    /// their subjects or contents, or could not count them otherwise.
+    /// Whether the messages up to `last` must be removed one by one. That is the case if the
+    /// consumer needs their subjects or contents, or if it could not count its losses after a bulk
+    /// removal.
     pub fn needs_single_removals(&self, last: Sequence) -> bool {
         self.may_defer_up_to(last)
             || self.orders_keys() && self.pending_up_to(last).next().is_some()
             || !self.can_count_range(last)
     }
 
-    /// Whether a message is deferred. The message must match the filter and be indexed.
+    /// Whether a message is deferred. The message must match the filter and its index entry must be
+    /// in memory.
     #[inline]
     pub fn defers(&mut self, sequence: Sequence, log: &Log) -> bool {
         self.deferring_key(sequence, log).is_some()
@@ -124,8 +127,9 @@ impl Consumer {
         }
     }
 
-    /// Applies an ack to a lingering message, if it refers to one. Only an ack for the message's
-    /// last delivery counts.
+    /// Applies an ack to a lingering message, if it refers to one. A lingering message was removed
+    /// from the stream while a client was still processing it. Only an ack for the message's last
+    /// delivery counts.
     #[inline]
     pub(super) fn answer_for_lingering(
         &mut self,
@@ -138,6 +142,7 @@ impl Consumer {
         };
         let sequence = numbers.stream_sequence;
         let is_last = |(deliveries, _): &(u32, Now)| numbers.deliveries >= u64::from(*deliveries);
+        // A deadline keeps the message lingering until then. `None` frees its key.
         let ends_at = match (keys.lingering(sequence).filter(is_last), ack) {
             (None, _) | (_, Ack::Other) => return,
             (Some((_, before)), Ack::Progress) => {

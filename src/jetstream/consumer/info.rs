@@ -14,7 +14,8 @@ impl Consumer {
         let config = self.config();
         let counts = self.counts(time);
         let remaining = counts.pause_remaining.unwrap_or_default().as_nanos();
-        // Only the first group is used.
+        // Only the first priority group can have a pinned client, so `take` leaves none for the
+        // others.
         let mut pinned = self.pinned();
         let groups = config.priority_groups.iter().map(|group| {
             let (id, since) = pinned.take().unzip();

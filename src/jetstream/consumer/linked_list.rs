@@ -23,7 +23,7 @@ pub(super) struct SlabList<const LIST: usize> {
     last: u32,
 }
 
-/// The null link. Slabs never use this key.
+/// The null link. Slabs never use this key, so looking it up returns `None`.
 const NONE: u32 = u32::MAX;
 
 impl Links {

@@ -2,7 +2,8 @@
 //! come next. *Hot path.*
 //!
 //! It is sans-IO. Messages, acks, requests and the time are passed in as values, and everything to
-//! be sent is returned as [`Output`]s. Texts and numbers match those that nats-server reports.
+//! be sent is returned as [`Output`]s. Status texts and counters match those that nats-server
+//! reports. It works in *slices*: bounded units of work, between which the shard does other things.
 //!
 //! | deliveries | |
 //! |---|---|
@@ -49,22 +50,23 @@
 //!
 //! How to use a [`Consumer`]
 //! - The stream reports changes to messages that match [`Consumer::filter`], with
-//!   [`Consumer::appended`], and with [`Consumer::before_removal`] and [`Consumer::removed`].
+//!   [`Consumer::handle_append`], and with [`Consumer::before_removal`] and
+//!   [`Consumer::handle_removal`].
 //! - Client input arrives through [`Consumer::handle_ack`], [`Consumer::handle_plain_acks`],
-//!   [`Consumer::request`] and [`Consumer::flow_control_answered`], and changes of interest through
-//!   [`Consumer::set_listening`].
+//!   [`Consumer::handle_pull_request`] and [`Consumer::handle_flow_control_response`], and changes
+//!   of interest through [`Consumer::set_listening`].
 //! - [`Consumer::run`] does one slice of all other work: it delivers messages and handles timers.
-//!   Call it after each of these events, again while it returns [`Rest::More`], and at
-//!   [`Consumer::next_time`].
-//! - [`Consumer::note`] writes the consumer's progress to the log.
+//!   Call it after each of these events, again while it returns [`RunState::MoreWork`], and at
+//!   [`Consumer::next_deadline`].
+//! - [`Consumer::save_progress`] writes the consumer's progress to the log.
 //!
 //! Invariants
 //! - No message is delivered before it is durable.
 //! - A message is pending from its first delivery until it is acknowledged, terminated or removed,
 //!   or reaches `max_deliver`. A message with a dead letter stays pending until the letter is
 //!   stored.
-//! - Once any message has been acknowledged, the ack floor is just below the first pending or
-//!   deferred message.
+//! - Once any message has been acknowledged, the ack floor is just below the first pending message,
+//!   or the first one that per-key ordering has deferred.
 //! - The number of messages left is exact, including the one in each ack subject.
 //! - An ack that requests a confirmation gets it once the ack is durable.
 
@@ -148,7 +150,8 @@ use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Filter, Log, Position, Sequence};
 
-/// The time of a turn on both clocks. Durations use the monotonic `now`, and dates use `wall`.
+/// One instant, as read from both the monotonic clock and the wall clock. Durations use the
+/// monotonic `now`, and timestamps use `wall`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moment {
     pub now: Now,
@@ -178,7 +181,7 @@ impl Moment {
     }
 }
 
-/// The properties of its stream that a consumer needs.
+/// The properties of a stream that its consumers need.
 #[derive(Clone, Copy, Debug)]
 pub struct ParentStream<'a> {
     pub name: &'a str,
@@ -229,11 +232,12 @@ pub struct Consumer {
     sampling: (u32, u32),
     cursor: Cursor,
     progress: Progress,
-    /// The previous receiver's pending messages that the current one has yet to get, in descending
-    /// order.
+    /// After a change of the deliver subject: the pending messages that went to the old subject,
+    /// and have yet to be sent to the new one. They are in descending order.
     inherited: Vec<Sequence>,
 
-    /// Delivered messages before this sequence may have matched an earlier filter only.
+    /// Delivered messages before this sequence may have been selected by an earlier filter, and
+    /// need not match the current one.
     filtered_since: Sequence,
     /// Messages before this sequence may have been delivered before a crash, without a record in
     /// the log.
@@ -253,8 +257,9 @@ pub struct Consumer {
     /// that saw it.
     first_pending_seen: Cell<(Sequence, Now)>,
     paused_until: Option<Now>,
-    /// Whether the owner's grants allow this consumer, or why not. Nothing is delivered after a
-    /// rejection. `None` until the stream checks, which it does before the consumer's next turn.
+    /// Whether the owner's grants (permissions) allow this consumer, or why not. Nothing is
+    /// delivered after a rejection. `None` until the stream checks, which it does before the
+    /// consumer next runs.
     pub(crate) owner_verdict: Option<Result<(), Box<str>>>,
     /// The earliest time at which the rate limit and the replay policy allow the next delivery.
     not_before: Option<Now>,
@@ -493,7 +498,8 @@ impl Consumer {
             // nats-server reports how far the search for the first message has got.
             delivered.stream_sequence = self.cursor.next().saturating_sub(1);
         }
-        // If redelivery is disabled, given-up messages are not reported as redelivered.
+        // If redelivery is disabled, messages that have reached `max_deliver` are not reported as
+        // redelivered.
         let redelivered = match self.config.max_deliver {
             1 => 0,
             _ => self.progress.pending().redelivered() as u64 + self.progress.given_up().len(),
@@ -525,7 +531,8 @@ impl Consumer {
 
     /// Sets the times of the last activity under previous leaders.
     pub fn set_earlier_activity(&mut self, [delivered, acked]: LastActive) {
-        // Without acks, deliveries move the floor.
+        // A consumer without acks has no last ack to inherit, because its deliveries advance the
+        // ack floor.
         self.activity.earlier = [delivered, acked.filter(|_| self.awaits_acks())];
     }
 

@@ -30,13 +30,14 @@ pub enum Action {
     DeadLetter(Box<super::DeadLetter>),
     /// Published as an advisory, if there is a subscriber.
     Event(Event),
-    /// For the stream's history: the consumer has just recorded this many lost messages.
+    /// The consumer has just lost this many messages, for the given cause. The stream records that
+    /// in its history.
     RecordLoss(Cause, u64),
     /// The consumer has delivered all messages in this inclusive range, and no longer needs them. A
     /// work queue or interest stream can remove them, whatever the consumer's filter is now.
     Release(Sequence, Sequence),
     /// A client acked a message that is not pending, possibly because a reset discarded its
-    /// delivery. The message is released if it matches the filter.
+    /// delivery. The stream treats the message like a `Release` if it matches the filter.
     ReleaseIfMatching(Sequence),
     /// Delete the consumer, because it has reached its inactive threshold.
     DeleteInactive,

@@ -1,4 +1,5 @@
-//! Writes a consumer's progress to the log, and confirms the acks that wait for it. *Both paths.*
+//! Writes a consumer's progress to the log, and confirms the acks that wait for it. Used on both
+//! the hot path and the control path.
 
 use super::Consumer;
 use super::lost_work_of;
@@ -27,7 +28,8 @@ impl Consumer {
     /// Writes the changes since the last call to the log. Acks are confirmed once that write is
     /// durable.
     pub fn note(&mut self, log: &mut Log, outputs: &mut Vec<Output>) {
-        // Any other consumer does not survive a restart.
+        // A memory consumer on an unreplicated stream does not survive a restart, so nothing is
+        // stored for it.
         let is_stored = !self.config.mem_storage || log.is_replicated();
         if let Some(state) = self.progress.ledger_mut().take_unsaved_state() {
             if is_stored {
@@ -55,9 +57,12 @@ impl Consumer {
         self.note(log, outputs);
     }
 
-    /// Makes the next record tell the next leader which messages are due for redelivery, if
-    /// nats-server would give this consumer a single replica. There, such a consumer is unaffected
-    /// by a stepdown of its stream, whereas a replicated one waits for these messages' acks again.
+    /// Prepares for a leader change: makes the next record list the messages that are due for
+    /// redelivery.
+    ///
+    /// This only applies if nats-server would give this consumer a single replica. In nats-server,
+    /// such a consumer is unaffected by a stepdown of its stream. A replicated consumer instead
+    /// waits for these messages' acks again.
     pub fn hand_over_due(&mut self, retention: Retention, now: Now) {
         let is_single = match self.config.num_replicas {
             0 => !self.config.is_durable() && retention == Retention::Limits,
@@ -69,7 +74,8 @@ impl Consumer {
     }
 
     /// Whether deliveries are written to the log immediately, for the other replicas or for per-key
-    /// ordering. A feed detects repeated deliveries by itself.
+    /// ordering. A direct consumer without acks does not need that, because the mirror or source
+    /// that it serves detects repeated deliveries by itself.
     #[inline]
     pub fn logs_deliveries(&self, is_replicated: bool) -> bool {
         let is_shared = is_replicated && self.config.num_replicas != 1;

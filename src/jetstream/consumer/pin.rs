@@ -1,7 +1,7 @@
 //! The pin of a consumer that serves one client at a time. *Off the hot path.*
 //!
-//! The first client to be served gets the pin, and includes its ID in later requests. If no such
-//! request arrives within the timeout, the pin goes to another client.
+//! The first client to be served gets the pin, and includes the pin's ID in its later pull
+//! requests. If no such request arrives within the timeout, the pin goes to another client.
 
 use super::Moment;
 use super::config::ConsumerConfig;
@@ -33,7 +33,7 @@ struct Pin {
 
 impl Pins {
     pub(super) fn new(config: &ConsumerConfig) -> Pins {
-        // nats-server uses the first group only.
+        // nats-server uses only the first priority group.
         let group = config.priority_groups.first();
         Pins {
             group: group.map_or("", String::as_str).into(),
@@ -93,7 +93,8 @@ impl Pins {
         current.map(|pin| pin.ends = ends).is_some()
     }
 
-    /// Revokes the pin.
+    /// Revokes the pin, and returns the event that reports this. Returns `None` if no client is
+    /// pinned.
     pub(super) fn take(&mut self, reason: &'static str) -> Option<Event> {
         self.current.take()?;
         let group = self.group.to_string();

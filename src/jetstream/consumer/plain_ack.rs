@@ -1,10 +1,10 @@
 //! A fast parser for the plain acks of one consumer, which extracts only the stream sequence from
 //! each subject. *Hot path.*
 //!
-//! Counting the dots byte by byte makes `stream-consume-ack` use 9 % more CPU time.
+//! Counting the dots byte by byte makes the `stream-consume-ack` benchmark use 9 % more CPU time.
 //!
-//! Invariant: it accepts only subjects that [`read_ack`](super::read_ack) accepts, and yields the
-//! same consumer and the same numbers.
+//! Invariant: this parser accepts only subjects that [`parse_ack`](super::parse_ack) accepts, and
+//! yields the same consumer and the same numbers.
 
 use super::ack::Ack;
 use super::ack_subject::{ConsumerAddress, DeliveryNumbers, read_numbers, split_ack, take_decimal};
@@ -44,6 +44,7 @@ impl<'a> AckPrefix<'a> {
         if !Ack::is_plain(body) || count_dots(numbers) != DOTS {
             return None;
         }
+        // Skip the delivery count, which is usually 1. The stream sequence follows it.
         let mut rest = match numbers {
             [b'1', b'.', rest @ ..] => rest,
             _ => &numbers[memchr::memchr(b'.', numbers)? + 1..],
@@ -62,8 +63,8 @@ impl PlainAck<'_> {
     }
 }
 
-/// Counts the dots in `text`, eight bytes at a time. Returns 0 if `text` is shorter than that, or
-/// longer than five numbers can be.
+/// Counts the dots in `text`, eight bytes at a time. Returns 0 if `text` is shorter than eight
+/// bytes, or longer than five numbers can be.
 #[inline]
 fn count_dots(text: &[u8]) -> u64 {
     const EACH: u64 = u64::from_le_bytes([1; 8]);
@@ -77,8 +78,11 @@ fn count_dots(text: &[u8]) -> u64 {
         return 0;
     };
     let (words, rest) = text.as_chunks::<8>();
+    // `last_word` overlaps the full words, so shift out the bytes that those already cover. Two
+    // shifts avoid a shift by 64.
     let of_rest = (dots_in(end) >> 8) >> (56 - 8 * rest.len());
     let sums = words.iter().fold(of_rest, |sums, it| sums + dots_in(it));
+    // The multiplication adds all eight bytes up into the top byte.
     sums.wrapping_mul(EACH) >> 56
 }
 

@@ -10,7 +10,7 @@ use serde::Deserialize;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename = "")]
 pub(super) struct PullRequest {
-    /// A value below 1 is treated as 1.
+    /// The number of messages requested. A value below 1 is treated as 1.
     pub(super) batch: i64,
     /// How long the request may wait. Zero means forever.
     pub(super) expires: Nanos,
@@ -19,6 +19,8 @@ pub(super) struct PullRequest {
     pub(super) no_wait: bool,
     pub(super) idle_heartbeat: Nanos,
     pub(super) group: String,
+    /// For the overflow policy: the request is only served once the consumer has this many
+    /// undelivered messages, or `min_ack_pending` unacknowledged ones.
     pub(super) min_pending: i64,
     pub(super) min_ack_pending: i64,
     /// The pin ID, for consumers that serve one client at a time.
@@ -87,8 +89,8 @@ impl PullRequest {
     }
 }
 
-/// nats-server parses pull requests with a different Go function than API requests, which words its
-/// error for truncated input differently.
+/// Rewords a JSON error to match nats-server. It parses pull requests and API requests with
+/// different Go functions, which word the error for truncated input differently.
 fn of_unmarshal(text: &str) -> &str {
     if text == "unexpected EOF" {
         "unexpected end of JSON input"

@@ -1,5 +1,5 @@
-//! The pacing of a push consumer, which sends to one subject while it has a subscriber, and no
-//! faster than the client allows. *Hot path.*
+//! The pacing of a push consumer. Such a consumer sends to one subject, only while that subject has
+//! a subscriber, and no faster than the client allows. *Hot path.*
 
 use super::config::ConsumerConfig;
 use super::delivery::ReplySubject;
@@ -39,13 +39,13 @@ struct FlowControlRequest {
     number: u32,
     /// The bytes that the response will cover.
     covers: u64,
-    /// Whether a feed has left the request unanswered for a whole heartbeat interval. A larger
-    /// window would then only fill up the link.
+    /// Whether a feed (a mirror or source) has left the request unanswered for a whole heartbeat
+    /// interval. A larger window would then only fill up the link.
     is_overdue: bool,
 }
 
-/// A rate limit in bytes per second. After an idle period, `burst` worth of data may be sent at
-/// once.
+/// A rate limit in bytes per second. After an idle period, the data for a period of length `burst`
+/// may be sent at once.
 #[derive(Debug)]
 struct Rate {
     bytes_per_second: u64,
@@ -59,7 +59,8 @@ const WINDOW_BYTES_FIRST: u64 = 2 << 20;
 const WINDOW_BYTES_MAX: u64 = 32 << 20;
 
 impl Receiver {
-    /// `burst` is the size of the largest message.
+    /// `burst` is the size of the largest message, in bytes. The rate limit lets that much be sent
+    /// at once.
     pub(super) fn new(config: &ConsumerConfig, burst: u64, now: Now) -> Receiver {
         let heartbeat = config.idle_heartbeat.duration();
         Receiver {
@@ -135,6 +136,7 @@ impl Window {
             None => self.bytes_max / 2,
             Some(_) => self.bytes_max,
         };
+        // The threshold must be exceeded, not just reached.
         mark.saturating_sub(self.sent) + 1
     }
 
@@ -185,7 +187,7 @@ impl Rate {
     }
 
     fn ready_at(&self, size: u64, now: Now) -> Now {
-        // A message that is larger than the burst would never fit.
+        // A message that is larger than the burst would never fit, so cap its cost at the burst.
         let own = time_for(size, self.bytes_per_second).min(self.burst);
         let behind = self.even.since(now) + own;
         now.after(behind.saturating_sub(self.burst))

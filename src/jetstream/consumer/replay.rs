@@ -13,7 +13,7 @@ pub(super) struct Replay {
     last: Option<(u64, Now)>,
 }
 
-/// Shorter intervals are skipped, as in nats-server.
+/// Intervals up to this length cause no delay, as in nats-server.
 const SHORTEST: Duration = Duration::from_millis(1);
 
 impl Replay {
@@ -26,7 +26,7 @@ impl Replay {
         sequence < self.until
     }
 
-    /// Returns when a message with the timestamp `time` may be delivered.
+    /// Returns when a message with this `timestamp` may be delivered.
     pub(super) fn ready_at(&self, sequence: Sequence, time: u64, now: Now) -> Now {
         let Some((last_time, delivered)) = self.last.filter(|_| self.paces(sequence)) else {
             return now;

@@ -92,7 +92,8 @@ impl Consumer {
             is_stored
         };
         self.progress.restore(state, is_stored, now);
-        // With per-key ordering, no delivery is sent before its record is durable.
+        // With per-key ordering, no delivery is sent before its record is durable, so a crash
+        // leaves none unrecorded.
         if !self.orders_keys() {
             self.unnoted_before = log.state().last + 1;
         }
@@ -121,7 +122,7 @@ impl Consumer {
         }
     }
 
-    /// Processes one slice of the queued early acks.
+    /// Processes one slice (a bounded amount) of the queued early acks.
     pub(super) fn take_early_acks(
         &mut self,
         log: &Log,
@@ -160,6 +161,7 @@ impl Consumer {
         }
         match self.prepare(log) {
             Rest::Idle if !log.is_indexed(acked) => Rest::Reading,
+            // The ack's timestamp is not that of the stored message, so the ack proves nothing.
             Rest::Idle if log.time_of(acked).is_some_and(|at| at != numbers.time) => Rest::Idle,
             Rest::Idle => self.recall_through(acked, log, time),
             rest => rest,
@@ -189,8 +191,8 @@ impl Consumer {
     }
 }
 
-/// Whether a stored message is known to match the filter, without reading from disk. `name` is a
-/// scratch buffer.
+/// Whether a stored message is known to match the filter, without reading from disk.
+/// `subject_buffer` is scratch space.
 fn matches(filter: &Filter, sequence: Sequence, log: &Log, name: &mut Vec<u8>) -> bool {
     let subject = log.is_indexed(sequence).then(|| log.subject_of(sequence));
     subject.flatten().is_some_and(|subject| {

@@ -12,11 +12,11 @@ use trunkline_log::{Log, Sequence};
 /// A consumer that lacks clients or acks for less than this is considered busy, not stalled,
 /// however short its own timeouts are.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
-/// A batch worker pulls, finishes its messages and disconnects. It counts as missing only if it has
-/// not returned within this time.
+/// A batch worker pulls, finishes its messages and disconnects. Such a worker counts as missing
+/// only if it has not returned within this time.
 pub const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(5 * 60);
-/// The delivery count from which a message is considered to hold back the ack floor. One retry is
-/// normal.
+/// The delivery count from which a message is considered to be failing, and so to hold back the ack
+/// floor. A single retry is normal.
 const DELIVERIES_TO_STALL: u32 = 3;
 
 /// A pending message, as shown to operators.
@@ -56,7 +56,7 @@ impl Consumer {
             .pending()
             .first()
             .map_or(0, |first| first.deliveries);
-        // A job may take the whole ack wait, during which its worker is silent.
+        // Processing a message may take the whole ack wait, during which its worker is silent.
         let ack_wait = self.progress.waits().after(deliveries.max(1));
         let patience = STALL_THRESHOLD.max(ack_wait.unwrap_or_default());
         let silent = acked.min(now.since(self.activity.last_nak()));
@@ -79,6 +79,8 @@ impl Consumer {
             && self.is_beyond_retries(deliveries)
             && acked >= STALL_THRESHOLD
         {
+            // Redeliveries are expected if the client asked for a delay, or if `max_deliver` will
+            // end them.
             let is_planned = last_retry == Some(Retry::DelayedNak) || self.config.max_deliver > 0;
             Some(Stall::Redelivering {
                 deliveries,
@@ -103,8 +105,8 @@ impl Consumer {
         deliveries >= DELIVERIES_TO_STALL && deliveries as usize > self.progress.waits().steps.len()
     }
 
-    /// Detects a stuck ack floor. To keep acks cheap, the floor has no timestamp. Its age counts
-    /// from the first check that found the current message at the front.
+    /// Detects a stuck ack floor. To keep acks cheap, the floor has no timestamp. Instead, its age
+    /// counts from the first call that found the same first pending message.
     fn floor_stall(&self, now: Now) -> Option<Stall> {
         let first = self.progress.pending().first()?;
         if self.first_pending_seen.get().0 != first.sequence {

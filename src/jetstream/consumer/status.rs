@@ -1,5 +1,6 @@
 //! The status messages that a consumer sends: header blocks with a code and a text. Clients match
-//! on the texts, so they are the same as nats-server's. *Both paths.*
+//! on the texts, so they are the same as nats-server's. Used on both the hot path and the control
+//! path.
 
 use crate::json::Nanos;
 use std::fmt;
@@ -38,15 +39,16 @@ pub enum Status {
     LeadershipChange,
     ServerShutdown(Unfilled),
     RequiredApiLevel,
-    /// The request's pin ID is no longer valid.
+    /// The request's pin ID is no longer valid. A pin marks the one client that a consumer serves
+    /// at a time.
     WrongPin(Unfilled),
     /// The request has a pin ID, but another client is pinned.
     PinMismatch,
 }
 
 impl Status {
-    /// Returns the failure to report, or `None` if this status is not a rejection. Most pulls end
-    /// with some status.
+    /// Returns the failure to report to operators. Returns `None` for a status that is not a
+    /// rejection, such as those with which most pulls end normally.
     #[inline]
     pub fn failure(&self) -> Option<Failure> {
         let (name, is_expected) = match self {
@@ -80,7 +82,6 @@ impl Status {
     }
 }
 
-/// Formats the status as a header block.
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("NATS/1.0 ")?;

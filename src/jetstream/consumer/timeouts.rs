@@ -13,9 +13,10 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// Maximum number of expired ack waits that one slice handles.
+/// Maximum number of expired ack waits that one slice (bounded unit of work) handles.
 const EXPIRIES_PER_SLICE: usize = 256;
-/// A delivery that is held back for the log uses up at most `1 / HELD_PART` of its ack wait.
+/// A delivery may be held back until the log is durable. Its ack wait is restarted often enough
+/// that at most `1 / RENEW_DIVISOR` of it passes in the meantime.
 const HELD_PART: u32 = 10;
 const RENEW_EVERY_MIN: Duration = Duration::from_millis(1);
 
@@ -52,8 +53,8 @@ impl Consumer {
         self.progress.renew_wait(sequence, now);
     }
 
-    /// Returns when to call [`Consumer::renew_wait`] for the deliveries held now, if they are still
-    /// held then.
+    /// Returns when to call [`Consumer::renew_ack_wait`] for deliveries that are being held back
+    /// now, if they still have not been sent by then.
     pub fn next_renewal(&self, now: Now) -> Now {
         let waits = self.progress.waits();
         let shortest = waits.steps.iter().min().unwrap_or(&waits.usual);
@@ -78,6 +79,8 @@ impl Consumer {
         if let Some(lost) = self.progress.ledger_mut().take_event(now) {
             push_output(outputs, Action::Event(lost));
         }
+        // Messages that went to a previous deliver subject are due immediately, before any expired
+        // ack waits.
         let later = self.inherited.len().saturating_sub(EXPIRIES_PER_SLICE);
         let mut due: Vec<_> = self.inherited.drain(later..).rev().collect();
         if due.is_empty() {

@@ -1,5 +1,5 @@
-//! Publishes advisories about consumers and batches. *Control path, except for acks that trigger
-//! advisories.*
+//! Publishes advisories about a stream's consumers, atomic batches, transfers (backups and
+//! restores) and lost messages. *Control path, except for acks that trigger advisories.*
 
 use super::view::StreamView;
 use crate::advisory::{Advisory, ClusterEvent, Loss};
@@ -27,7 +27,8 @@ impl StreamView<'_> {
         }
     }
 
-    /// Publishes advisories for the events of a stream's consumers, batches, transfers and losses.
+    /// Publishes all of the stream's pending advisories: for batches, transfers, lost messages and
+    /// consumer events.
     pub(super) fn publish_consumer_advisories(&mut self, clients: &mut dyn Interest) {
         self.publish_batch_advisories(clients);
         self.publish_transfer_advisories(clients);

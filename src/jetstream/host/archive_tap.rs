@@ -1,6 +1,7 @@
-//! Lists and reads a host's streams for the archive. *Control path.*
+//! The *tap*, through which the archive (the continuous copy in a bucket) lists and reads streams.
+//! A host runs an account's streams on one shard. *Control path.*
 //!
-//! Invariant: in a cluster, only streams that are serving here are listed or read.
+//! Invariant: in a cluster, only streams that this server leads and serves are listed or read.
 
 use super::JetStreamAccount;
 use super::context::HostContext;
@@ -15,8 +16,8 @@ use trunkline_log::tap::{Chunk, TapError, TapRequest, TapState, TappedStream};
 const LISTED_MAX: usize = 256;
 
 impl JetStreamAccount {
-    /// Lists the next page of streams by number. Returns the id to continue after, if there may be
-    /// more.
+    /// Lists the next page of streams in the order of their ids. Returns the id to continue after,
+    /// if there may be more.
     pub fn list_for_archive(
         &mut self,
         after: Option<StreamId>,
@@ -83,8 +84,8 @@ impl JetStreamAccount {
 }
 
 impl HostContext {
-    /// Records that a client has deleted the stream. Not for a replica that merely leaves this
-    /// server.
+    /// Records that a client has deleted the stream. Do not call this for a replica that merely
+    /// leaves this server.
     pub(super) fn note_deletion(&mut self, slot: &StreamSlot) {
         if self.responder.server.limits.has_archive {
             self.deleted_for_archive

@@ -1,9 +1,10 @@
-//! Publishes an audit advisory for each API request, with its client and its response, if anyone
-//! subscribes. *Control path.*
+//! Publishes an audit advisory for each API request, with its client and its response, if the
+//! advisory has a subscriber. *Control path.*
 //!
-//! A response may be delayed by the disk or by long-running work. Until it is sent, a ticket
-//! replaces the reply subject, and the host uses the ticket to recognise the response. The ticket
-//! contains the reply subject, so a response is never lost, even if its advisory is.
+//! A response may be delayed by the disk or by long-running work. Until it is sent, the request's
+//! reply subject is replaced by a *ticket*: a pseudo-subject with a unique number. When a response
+//! is addressed to a ticket, the number identifies its request. The ticket contains the reply
+//! subject, so a response is never lost, even if its advisory is.
 
 use std::collections::BTreeMap;
 use trunkline_protocols::events::client_info::ClientInfo;
@@ -32,7 +33,7 @@ const BYTES_MAX: usize = 8 << 20;
 const REQUEST_BYTES: usize = 1000;
 
 /// The prefix of a ticket. It is followed by the ticket's number and the reply subject. Subjects
-/// cannot contain spaces, so no client can forge a ticket.
+/// cannot contain spaces, and this prefix does, so no client can forge a ticket.
 pub(super) const TICKET: &[u8] = b"audit ";
 /// Number of digits in a ticket's number.
 pub(super) const DIGITS: usize = 20;
@@ -76,7 +77,7 @@ impl Audits {
     }
 }
 
-/// Whether `to` is a ticket rather than a plain reply subject.
+/// Whether `subject` is a ticket rather than a plain reply subject.
 pub(super) fn is_ticket(to: &[u8]) -> bool {
     to.starts_with(TICKET) && to.len() >= TICKET.len() + DIGITS
 }

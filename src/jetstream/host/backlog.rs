@@ -1,4 +1,5 @@
-//! FIFO queues of messages that are waiting for a stream to load, or for the front. *Control path.*
+//! FIFO queues of messages that are waiting for a stream to load, or for the frontend (the part
+//! that takes an account's API requests). *Control path.*
 
 use crate::stream::Publication;
 use std::collections::VecDeque;
@@ -19,8 +20,8 @@ pub(super) struct QueuedMessage {
     lengths: [usize; 3],
 }
 
-/// Maximum size of a backlog. Publishers are paused long before this, so only those that cannot be
-/// paused can fill it.
+/// Maximum size of a backlog. Publishers are paused long before this size is reached, so only
+/// publishers that cannot be paused can fill it.
 pub(super) const BACKLOG_BYTES_MAX: usize = crate::admission::ACCOUNT_QUEUE_BYTES;
 
 /// Memory overhead of a message, excluding its content.

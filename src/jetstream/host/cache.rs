@@ -1,10 +1,12 @@
-//! Evicts from the part of the server's cache that one account's streams hold. *Hot path.*
+//! Evicts cached data from the streams of one host (the part that runs an account's streams on one
+//! shard). All hosts share the server's cache. *Hot path.*
 //!
-//! The streams with cached data form a queue. The first stream does one eviction *lap*
-//! (`log/files/cache.rs`), and moves to the back. There are two triggers:
+//! The streams with cached data form a queue. The first stream does one *lap*, which is an eviction
+//! pass over its cached data (see `log/files/cache.rs`), and moves to the back. There are two
+//! triggers:
 //! - The host holds too much ([`Share::excess`]). Laps continue until it no longer does.
-//! - [`ROUND_EVERY`] has passed. In a *round*, every stream does one lap. Unused data is therefore
-//!   evicted within a few rounds, after which the host needs no timer.
+//! - [`ROUND_INTERVAL`] has passed. In a *round*, every stream does one lap. Unused data is
+//!   therefore evicted within a few rounds, after which the host needs no timer.
 
 use super::ready_queue::ReadyQueue;
 use super::table::StreamTable;
@@ -17,7 +19,7 @@ use trunkline_log::Shortage;
 #[derive(Debug)]
 pub(super) struct HostCache {
     share: Share,
-    /// The bytes that the streams have cached. Reported to `share` once per slice.
+    /// The bytes that the streams have cached. Reported to `share` in each call to `run`.
     bytes: u64,
     hits: u64,
     holders: ReadyQueue,
@@ -39,11 +41,12 @@ const ROUND_EVERY: Duration = Duration::from_secs(10);
 /// chunks that were read for clients that have gone.
 const ROUND_EVERY_WHEN_FULL: Duration = Duration::from_secs(1);
 
-/// Number of laps that free everything evictable: one closes the tail or marks a chunk, and the
-/// next frees it. The first lap may already have been in progress.
+/// Number of laps that free everything evictable: one closes the log's tail or marks a chunk, and
+/// the next frees it. A third is needed because the first lap may already have been in progress.
 const LAPS_TO_FREE: usize = 3;
 
-/// Maximum number of streams visited in one slice, as long as they have little to free.
+/// Maximum number of streams visited in one slice (a call to `run`), as long as they have little to
+/// free.
 const STREAMS_A_SLICE: usize = 8;
 
 impl HostCache {

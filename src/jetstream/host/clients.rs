@@ -1,9 +1,10 @@
 //! Handles the messages that clients send to consumers: acks and flow control responses. *Hot
 //! path.*
 //!
-//! A stream has one subscription for each format of these subjects. If the stream has the same name
-//! as a domain, the subscription for the older format also matches subjects in the newer format,
-//! and ignores them.
+//! A stream has one subscription for each of the two formats of these subjects, and `is_v2` says
+//! which subscription received a message. If the stream has the same name as a domain, the
+//! subscription for the older format also matches subjects in the newer (v2) format, and ignores
+//! them.
 
 use super::requests::REQUEST_BYTES_MAX;
 use super::stream_host::StreamHost;
@@ -17,8 +18,8 @@ use trunkline_protocols::protocol::headers;
 const LAST_STREAM: &[u8] = b"Nats-Last-Stream";
 
 impl StreamView<'_> {
-    /// Passes an ack to its consumer. If it is a plain ack, the following plain acks for the same
-    /// consumer are batched with it.
+    /// Passes an ack to its consumer. If it is a plain ack (one that only reports a message as
+    /// done), the following plain acks for the same consumer are batched with it.
     #[inline]
     pub(super) fn ack_batch<'a>(
         &mut self,
@@ -69,6 +70,7 @@ impl StreamView<'_> {
         let time = self.context.responder.time;
         let len = message.payload.len();
         let ack = read_ack(message.subject.as_bytes());
+        // The subscription for the other format handles this ack.
         if ack.is_some_and(|(address, _)| address.account_hash.is_some() != is_newer) {
             return;
         }

@@ -1,9 +1,10 @@
-//! Delays commits so that clients that wait for each acknowledgement share one fsync. *Hot path.*
+//! Delays commits so that synchronous publishers, which wait for each acknowledgement, share one
+//! fsync. *Hot path.*
 //!
-//! Without the delay, such clients form two groups. The next write starts as soon as the last one
-//! ends, so the clients that were just acknowledged always miss it, and each waits for two fsyncs.
-//! Here, a host's streams commit in *rounds*, and the next round waits briefly for the acknowledged
-//! clients to publish again.
+//! Without the delay, such clients split into two alternating sets. The next write starts as soon
+//! as the last one ends, so the clients that were just acknowledged always miss it, and each waits
+//! for two fsyncs. Here, an account's streams on one shard commit in *rounds*, and the next round
+//! waits briefly for the acknowledged clients to publish again.
 //!
 //! ```text
 //!           all clients are back, or the deadline passes
@@ -15,10 +16,10 @@
 //! they publish during the fsync, while waiting clients are silent. Each wasted wait disables the
 //! delay for longer.
 //!
-//! Invariant: no message is delayed here for more than twice [`DELAY_MAX`].
+//! Invariant: no message is delayed here for more than twice [`MAX_DELAY`].
 //!
-//! Gain: without the delay, eight clients reach two thirds of their rate if an fsync takes 2 ms,
-//! and about three quarters if it takes 0.1 ms.
+//! Gain: without the delay, eight clients reach only two thirds of the rate that they reach with it
+//! if an fsync takes 2 ms, and about three quarters if it takes 0.1 ms.
 
 use crate::ids::StreamId;
 use std::time::Duration;
@@ -26,11 +27,11 @@ use trunkline_base::clock::Now;
 use trunkline_log::Position;
 
 const DELAY_MAX: Duration = Duration::from_millis(20);
-/// A round with more messages than this is not delayed. They come from publish windows, or from
-/// clients that keep the server busy during an fsync.
+/// A round with more messages than this is not delayed. So many messages come from clients with
+/// several publishes in flight, or from clients that keep the server busy during an fsync.
 const MESSAGES_MAX: usize = 256;
-/// A round with more streams than this is not delayed, because they also keep the server busy
-/// during an fsync.
+/// A round with more streams than this is not delayed, because so many streams also keep the server
+/// busy during an fsync.
 const STREAMS_MAX: usize = 32;
 /// Minimum number of acks that makes a round a *group*. A group waits longer, and the wait succeeds
 /// if most of its clients publish again. With fewer acks, that happens by chance too often.
@@ -57,13 +58,15 @@ pub(super) struct CommitDelay {
     answered: usize,
     /// Number of those acks that no new message has followed yet.
     missing: usize,
-    /// The latest start of the next round.
+    /// The time by which the next round must start.
     deadline: Now,
     /// Moving average of a round's duration.
     flush_time: Duration,
+    /// The next wasted wait disables the delay for about 2 to the power of `penalty` fsync times.
     penalty: u32,
     paused_until: Now,
-    /// The next round is the first after a pause, so the clients still form two groups.
+    /// The next round is the first after the delay was disabled, so the clients still alternate in
+    /// two sets.
     is_probing: bool,
 }
 
@@ -135,7 +138,8 @@ impl CommitDelay {
             .held
             .drain(..)
             .filter_map(|it| Some((it, release(it)?)));
-        // A late round keeps running, so that the fsync time can be measured.
+        // If the previous round is still syncing, keep tracking it instead of the new one, so that
+        // its fsync time can be measured.
         if !self.flushing.is_empty() && now.since(self.begun_at) < 4 * DELAY_MAX {
             ends.for_each(drop);
         } else {
@@ -182,7 +186,8 @@ impl CommitDelay {
         if self.flushing.is_empty() {
             let took = now.since(self.begun_at).min(DELAY_MAX);
             self.flush_time = (7 * self.flush_time + took) / 8;
-            // If the wait took a whole fsync time, two alternating groups would be just as fast.
+            // If the wait took a whole fsync time, two alternating sets of clients would be just as
+            // fast.
             let mut wait = self.flush_time * 3 / 4;
             if self.answered >= GROUP_MIN {
                 wait += GROUP_EXTRA_WAIT.min(2 * self.flush_time);

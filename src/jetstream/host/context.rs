@@ -1,7 +1,9 @@
-//! The state of a host that all of its streams share. *Hot path.*
+//! The state shared by all streams of a host (the part that runs an account's streams on one
+//! shard). *Hot path.*
 //!
 //! Invariant: `cluster` is set before the first stream arrives, or never. A cluster enforces an
-//! account's limits across its servers, and its hosts do not report to a front.
+//! account's limits across its servers, and its hosts do not report to a frontend (the part that
+//! takes an account's API requests).
 
 use super::FIRST_OF_HOST;
 use super::commit_delay::CommitDelay;
@@ -30,9 +32,9 @@ use trunkline_log::tap::TappedStream;
 pub(super) struct HostContext {
     pub(super) responder: Responder,
     pub(super) interests: Interests<(u32, Role)>,
-    /// Messages for the front.
+    /// Messages for the frontend.
     pub(super) outbox: VecDeque<ToFront>,
-    /// Outgoing messages of feeds and transfers.
+    /// Outgoing messages of feeds (mirrors and sources) and transfers (backups and restores).
     pub(super) outbound: VecDeque<OutboundMessage>,
     pub(super) services: Services,
     pub(super) limits: AccountLimits,
@@ -114,7 +116,8 @@ impl HostContext {
         }
     }
 
-    /// The quota for `message`, or for messages that the stream generates itself if that is `None`.
+    /// The quota for `message`, or, if `message` is `None`, for messages that the stream generates
+    /// itself.
     #[inline]
     pub(super) fn room(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
         let mut room = self.usage.room(open, message);
@@ -137,7 +140,8 @@ impl HostContext {
         }
     }
 
-    /// In a cluster, the catalog needs none of these messages, so they are dropped.
+    /// Queues a message for the frontend. In a cluster, the catalog needs none of these messages,
+    /// so they are dropped.
     pub(super) fn send_to_front(&mut self, message: ToFront) {
         if self.cluster.is_none() {
             self.outbox.push_back(message);

@@ -1,5 +1,6 @@
 //! Deletes streams. The client gets its response once no restart can bring the stream back, or an
-//! error if the removal keeps failing. A large stream's memory is freed in slices. *Control path.*
+//! error if the removal keeps failing. A large stream's memory is freed a little at a time, so that
+//! the shard is not blocked. *Control path.*
 
 use super::Purging;
 use super::context::HostContext;
@@ -15,8 +16,8 @@ use crate::ids::StreamId;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileResult, Log, Storage, Ticket};
 
-/// Maximum number of deletions that one purge step processes. The others follow when these are
-/// done.
+/// Maximum number of deletions that one step of an account purge processes. The others follow when
+/// these are done.
 const PURGED_A_STEP: usize = 64;
 
 impl StreamView<'_> {
@@ -103,7 +104,8 @@ impl StreamView<'_> {
     pub(super) fn removal_done(&mut self, ticket: Ticket, result: FileResult) {
         let slot = &mut *self.slot;
         let State::Deleting(deleting) = &mut slot.state else {
-            // The deleted log did not wait for this read.
+            // The stream is already gone. This is the result of a read that its deletion did not
+            // wait for.
             return;
         };
         deleting.log.completed(ticket, result);
@@ -181,8 +183,8 @@ impl StreamHost {
         }
     }
 
-    /// Advances the pending deletions, and returns their progress. Does not require
-    /// [`StreamHost::run`].
+    /// Advances the pending deletions, and returns their progress. This works even if
+    /// [`StreamHost::run`] is not being called.
     pub(super) fn purge_some(&mut self) -> Purging {
         self.context.deletions.free_some();
         let mut waiting = false;
@@ -195,6 +197,8 @@ impl StreamHost {
                 waiting |= deleting.retry_at.is_none();
             }
         }
+        // Memory still to be freed comes first, then removals in progress, and then removals that
+        // have failed.
         match (self.context.deletions.is_freed(), waiting, failed) {
             (false, ..) => Purging::More,
             (true, true, _) => Purging::Waiting,

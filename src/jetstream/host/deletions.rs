@@ -31,12 +31,13 @@ pub(super) struct DeletionReply {
     pub(super) is_refusal: bool,
 }
 
-/// A host's deleted streams that are not completely gone yet.
+/// The deleted streams of an account on this shard that are not completely gone yet.
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
     /// The streams whose files are being removed.
     pub(super) keys: BTreeSet<u32>,
-    /// Memory that has yet to be freed.
+    /// The logs and consumers of deleted streams. `free_step` frees their memory a little at a
+    /// time.
     pub(super) logs: Vec<Log>,
     pub(super) consumers: Vec<Consumers>,
 }
@@ -50,7 +51,8 @@ impl Deleting {
     }
 
     /// Records a failed removal attempt. Requests that have waited long enough get an error, as
-    /// they would from a stream whose writes fail, and get no second response later.
+    /// they would from a stream whose writes fail. They get no second response if the removal
+    /// succeeds later.
     pub(super) fn note_failure(&mut self, obstacle: FileError, responder: &mut Responder) {
         let error = error_of_unwritten(obstacle);
         let durable = self.log.durable();
@@ -68,6 +70,7 @@ impl Deleting {
             });
         }
         self.failures = self.failures.saturating_add(1);
+        // The client that deleted the stream has waited long enough, so it gets an error too.
         if self.failures == REVIEWS_MAX {
             let deletion_reply = std::mem::take(&mut self.deletion_reply);
             let payload = if deletion_reply.is_refusal {

@@ -11,7 +11,7 @@ use trunkline_base::limits::SURVEYED_RECORDS;
 
 /// Maximum number of pending messages, and of inboxes, listed for one consumer.
 const LISTED_MAX: usize = 50;
-/// Longer inboxes are omitted, because the list is passed in a URL.
+/// Maximum length of a listed inbox. Longer ones are omitted, because the list is passed in a URL.
 const INBOX_BYTES_MAX: usize = 256;
 
 /// A consumer's work in flight.
@@ -35,7 +35,7 @@ pub struct StoredSubject {
 }
 
 impl JetStreamAccount {
-    /// Returns `None` unless the consumer runs here.
+    /// Returns the consumer's work in flight, or `None` unless the consumer runs here.
     pub fn in_flight(&self, stream: &str, consumer: &str, time: Moment) -> Option<InFlight> {
         let consumer = self.open_stream_named(stream)?.consumers().get(consumer)?;
         let mut inboxes = BTreeSet::new();
@@ -67,7 +67,8 @@ impl JetStreamAccount {
         names.take(SURVEYED_RECORDS).collect()
     }
 
-    /// Returns `None` if the stream is not here, or has no message on this subject.
+    /// Summarizes the stream's messages on `subject`. Returns `None` if the stream is not here, or
+    /// has no message on this subject.
     pub fn stored_subject(&self, stream: &str, subject: &str) -> Option<StoredSubject> {
         let slot = &self.host.streams[self.host.streams.key_named(stream)?];
         let Some(open) = slot.as_open() else {
@@ -77,6 +78,7 @@ impl JetStreamAccount {
                 last_seq: state.last_seq,
                 oldest: state.first_time,
                 newest: state.last_time,
+                // The stream's totals are exact if this is its only subject.
                 is_exact: slot.config()?.subjects == [subject],
             });
         };

@@ -1,4 +1,6 @@
-//! Handles a host's subscriptions and messages for mirrors, sources, backups and services. *Hot
+//! Runs a stream's background work: its feeds (which copy for mirrors and sources), its transfers
+//! (backups and restores), and its service (a state machine that keeps its data in the stream). An
+//! *effect* is an action that this work asks for, such as subscribing or sending a message. *Hot
 //! path* of such streams.
 
 use super::interests::{InterestKind, Role, api_patterns};
@@ -62,7 +64,7 @@ impl StreamView<'_> {
         self.touch();
     }
 
-    /// Runs one slice of the stream's feeds, service and transfers.
+    /// Runs one slice (a bounded amount of work) of the stream's feeds, service and transfers.
     #[inline(never)]
     pub(super) fn run_background(&mut self, mut room: Quota, clients: &mut dyn Interest) {
         let is_serving = self.is_serving() && !self.context.scheduler.is_closing;
@@ -81,7 +83,8 @@ impl StreamView<'_> {
                 clients,
             ));
         } else {
-            // A cluster only counts the streams that are serving.
+            // The account's usage in a cluster only includes streams that are serving, so subtract
+            // this stream's bytes here.
             room.account = room.account.saturating_sub(stream.log().bytes());
         }
         if rest.or(stream.run_transfers(&room, is_serving, time, clients)) == Rest::More {
@@ -89,7 +92,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Stops the stream's feeds, transfers and service. `is_for_good` means that a user has deleted
+    /// Stops the stream's feeds, transfers and service. `is_deleted` means that a user has deleted
     /// the stream.
     pub(super) fn end_background(&mut self, is_for_good: bool) {
         if let Some(open) = self.slot.as_open_mut() {

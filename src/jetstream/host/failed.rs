@@ -1,8 +1,8 @@
 //! Streams whose files cannot be opened. *Control path.*
 //!
-//! Such a stream is *offline*. It keeps its name, and its subjects as far as a checkpoint records
-//! them, so that no new stream takes its place. Publishes and all requests except a delete get an
-//! error. Opening the files is retried with backoff.
+//! Such a stream is *offline*. It keeps its name, so that no new stream takes its place. It also
+//! keeps its subjects, if a checkpoint records them. Publishes and all requests except a delete get
+//! an error. Opening the files is retried with backoff.
 //!
 //! Invariant: an offline stream is never mistaken for a missing or an empty one.
 
@@ -22,7 +22,7 @@ use crate::restored::Outage;
 use crate::stream::{Publication, publish_error_ack};
 use trunkline_base::clock::Now;
 
-/// The response to a pull request or a direct get.
+/// The response to a pull request or a direct get for an offline stream.
 pub(super) const OFFLINE_STATUS: &[u8] = b"NATS/1.0 503 Stream Is Offline\r\n\r\n";
 
 impl Closed {
@@ -31,6 +31,8 @@ impl Closed {
         match &self.cause {
             Cause::Unloaded(_) | Cause::RolledBack => true,
             Cause::Failed(failure) => {
+                // After a failure, messages only wait for a small stream, and only if that failure
+                // was not just now.
                 self.bytes <= SMALL_BYTES && failure.failed_at.after(WAIT_MIN) <= now
             }
         }
@@ -38,8 +40,8 @@ impl Closed {
 }
 
 impl StreamView<'_> {
-    /// Handles a failed attempt to open the stream's files. `misnamed` is the stream found in the
-    /// files, if it has a different name.
+    /// Handles a failed attempt to open the stream's files. `misnamed_entry` is the stream found in
+    /// the files, if it has a different name.
     pub(super) fn fail(&mut self, outage: Outage, misnamed: Option<Entry>) {
         let slot = &mut *self.slot;
         let (earlier, is_known) = match slot.failure() {
@@ -118,6 +120,7 @@ impl StreamHost {
     /// Renames an offline stream, after the catalog has given it the name found in its files.
     pub(super) fn rename(&mut self, id: StreamId, entry: Entry) {
         let key = self.streams.key_of(id).expect("the front knows the stream");
+        // Drop the subscriptions for the old name.
         self.view(key).serve(false, false);
         self.streams.rename(key, &entry.config.name);
         let slot = &mut self.streams[key];

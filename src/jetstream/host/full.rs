@@ -26,6 +26,7 @@ impl HostContext {
             (Shortage::Assets, _) => Limit::Assets,
             (Shortage::Account, Storage::Memory) => Limit::AccountMemory,
             (Shortage::Account, Storage::File) => Limit::AccountFiles,
+            // Running out of index memory is also reported as a server shortage.
             (Shortage::Server, _) if self.usage.index.allowance() == 0 => Limit::Index,
             (Shortage::Server, _) => Limit::of_server(storage),
         };
@@ -47,6 +48,7 @@ impl HostContext {
              on this server cannot store more messages",
             self.responder.account
         );
+        // No message was rejected, so this only logs the line.
         self.refusals.note(limit, 0, line);
     }
 }
@@ -112,7 +114,8 @@ impl StreamHost {
                 }
                 return;
             }
-            // Frames are resent, and a sink never rejects a request for a leader.
+            // Raft frames can be dropped, because they are resent. Requests for a leader never get
+            // here, because the session's queue does not reject them.
             Some((_, role)) if role.is_of_cluster() => return,
             Some(known) => known,
         };
@@ -120,7 +123,7 @@ impl StreamHost {
             role,
             Role::Requested(StreamSubscription::Feed(_) | StreamSubscription::FeedAnswers(_))
         ) {
-            // The feed detects the gap, and requests the messages again.
+            // The mirror or source detects the gap, and requests the messages again.
             return;
         }
         self.view(key).note_backlog_refusals(1);
@@ -151,8 +154,8 @@ impl StreamHost {
         }
     }
 
-    /// The bytes queued for the stream behind subscription `id`, if that is for its subjects or its
-    /// direct gets.
+    /// The bytes queued for the stream behind subscription `id`, if that subscription is for the
+    /// stream's subjects, its direct gets, or publishes to its service. Otherwise 0.
     pub(super) fn waiting_bytes(&self, id: InterestId) -> u64 {
         let key = match self.context.interests.get(id) {
             Some((key, Role::Messages)) => key,

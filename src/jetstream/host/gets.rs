@@ -7,8 +7,8 @@ use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::price;
 
 impl StreamHost {
-    /// Passes `first`, and as much of its batch as the stream accepts. Rejects `first` if the
-    /// stream is offline.
+    /// Passes the get `first` to the stream, along with as many gets from `rest` as the stream
+    /// accepts. Rejects `first` if the stream is offline.
     #[inline]
     pub(super) fn handle_direct_gets<'a>(
         &mut self,
@@ -18,7 +18,8 @@ impl StreamHost {
         clients: &mut dyn Interest,
     ) {
         let mut view = self.streams.view(key, &mut self.context);
-        // If the first get need not wait for entries, neither do the others.
+        // A replica may have to apply more Raft entries before it serves a get. If the first get
+        // need not wait for that, neither do the others.
         if (self.replicas.as_mut()).is_some_and(|all| all[key].defer_direct_get(&mut view, first)) {
             return;
         }
@@ -27,7 +28,7 @@ impl StreamHost {
 }
 
 impl StreamView<'_> {
-    /// Serves gets that need not wait for entries.
+    /// Serves gets that need not wait for Raft entries to be applied.
     #[inline]
     pub(super) fn answer_gets<'a>(
         &mut self,
@@ -40,6 +41,8 @@ impl StreamView<'_> {
             let further = open.stream.get_batch(first, rest, time)?;
             Some((further, open.stream.has_open_requests()))
         });
+        // The stream is not open, or the get cannot take the fast path, so handle it as a general
+        // request.
         let Some((further, must_run)) = taken else {
             return self.request(first, None, clients);
         };

@@ -1,4 +1,5 @@
-//! Records the history events for changes that the host makes to a stream. *Control path.*
+//! Records the history events for changes that the host (the part that runs an account's streams on
+//! one shard) makes to a stream. *Control path.*
 
 use super::messages::Forwarded;
 use super::requests::call_of;
@@ -42,7 +43,7 @@ impl StreamView<'_> {
         self.context.responder.events.push(event);
     }
 
-    /// Records the deletion of the stream, after the events that it still holds.
+    /// Records the deletion of the stream, after any events that the stream has not published yet.
     pub(super) fn record_deletion(&mut self, actor: Option<&Actor>) {
         let time = self.context.responder.time;
         let mut events = match self.slot.as_open_mut() {

@@ -1,7 +1,8 @@
-//! The subscriptions that a front or a host has in its account.
+//! The subscriptions that a frontend or a host has in its account.
 //!
-//! A host receives its streams' traffic directly: messages, pull requests, direct gets and acks.
-//! The front receives all other requests.
+//! A host runs the account's streams on one shard, and receives their traffic directly: messages,
+//! pull requests, direct gets and acks. The account's single frontend receives all other API
+//! requests.
 //!
 //! Invariant: at most one of the subscriptions for requests and acks acts on any message.
 
@@ -42,19 +43,22 @@ pub(super) enum Role {
     /// Like `Acks` and `FlowControl`, for subjects that include the domain and the account.
     NewerAcks,
     NewerFlowControl,
-    /// Requested by the stream, for a feed, a transfer, dead letters or its service.
+    /// Requested by the stream, for a feed (a mirror or source), a transfer (a backup or restore),
+    /// dead letters or its service.
     Requested(StreamSubscription),
     /// The direct gets that a mirror serves for its origin.
     GetsOfOrigin,
-    /// In a cluster: the frames of the stream's group, and the requests for its leader.
+    /// In a cluster: the messages of the stream's Raft group. `Requests` carries the requests for
+    /// its leader.
     Frames,
     Requests,
-    /// In a cluster: the badges that advertise to other servers which subjects this leader serves.
+    /// In a cluster: the leader markers, which are subscriptions that advertise to other servers
+    /// which subjects this leader serves.
     Badges,
     /// In a cluster: the API requests of the account's clients. Not tied to a stream.
     Front,
-    /// In a cluster: requests that arrive too late for a former leader. Its key is not that of any
-    /// stream.
+    /// In a cluster: requests that reach a former leader after its subscription has ended. The key
+    /// paired with this role belongs to no stream.
     Orphans,
 }
 
@@ -62,6 +66,7 @@ impl Role {
     /// Whether only a host in a cluster has such a subscription.
     #[inline]
     pub(super) fn is_of_cluster(self) -> bool {
+        // Relies on the cluster-only variants being declared last.
         self >= Role::Frames
     }
 }
@@ -76,7 +81,8 @@ pub(super) struct Interests<T> {
     changes: VecDeque<InterestChange>,
 }
 
-/// The API subjects that end in `endings`. `domain` is the server's domain, or empty for none.
+/// The API subject patterns for each of `suffixes`, both without and with the domain. `domain` is
+/// the server's domain, or empty for none.
 pub(super) fn api_patterns(domain: &str, endings: &[&str]) -> Vec<String> {
     let usual = endings.iter().map(|ending| format!("$JS.API.{ending}"));
     let endings = endings.iter().filter(|_| !domain.is_empty());

@@ -2,10 +2,11 @@
 //!
 //! No client waits for the segments, because the write-ahead log already has their entries. So they
 //! are written late and in large batches: when much is pending, when memory or the write-ahead log
-//! runs short, and when the group quiesces. Flushes on quiescence are rate-limited. Otherwise a
-//! group that quiesces between all of its messages would pay for one flush per message.
+//! runs short, and when the Raft group quiesces (goes idle). Flushes on quiescence are
+//! rate-limited. Otherwise a group that quiesces between all of its messages would pay for one
+//! flush per message.
 //!
-//! Gain: without this, `streams-64-busy --replicas 3` uses 2.2 times the CPU time.
+//! Without this delay, the benchmark `streams-64-busy --replicas 3` uses 2.2 times the CPU time.
 
 use crate::stream::Stream;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use trunkline_base::clock::Now;
 /// Maximum time before a change is written to the segments.
 const AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The same limit for changes that erase a message or free space.
+/// Maximum time before a change that erases a message or frees space is written to the segments.
 const PROMPT_AGE_MAX: Duration = Duration::from_millis(500);
 
 /// Burst size for flushes on quiescence. After the burst, one is allowed per [`AGE_MAX`].
@@ -30,7 +31,7 @@ pub(super) struct QuiescentFlushes {
 impl QuiescentFlushes {
     pub(super) const NONE: QuiescentFlushes = QuiescentFlushes { paid_at: Now::ZERO };
 
-    /// Consumes one flush. Returns `false` if none is allowed.
+    /// Takes a permit for one flush. Returns `false` if none is available.
     pub(super) fn take(&mut self, now: Now) -> bool {
         let is_allowed = self.paid_at < now.after(AGE_MAX * QUIESCENT_FLUSHES_MAX);
         if is_allowed {

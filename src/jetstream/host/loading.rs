@@ -17,13 +17,14 @@ use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_log::{Applied, Log, Opened, Opening, Report, SavedState, Step};
 
-/// Maximum number of a host's streams that load concurrently at startup. Loads triggered by clients
-/// are not limited.
+/// Maximum number of an account's streams on this shard that load concurrently at startup. Loads
+/// triggered by clients are not limited.
 const LOADS_MAX: usize = 8;
 
 impl StreamView<'_> {
-    /// Whether a message for a stream that is not open should wait in its backlog. If so, the
-    /// stream starts loading. Otherwise the stream is offline.
+    /// Handles a message for a stream that is not open. Returns `true` if the message must wait in
+    /// the stream's backlog, and starts loading the stream if necessary. Returns `false` if the
+    /// stream is offline.
     #[cold]
     pub(super) fn must_wait(&mut self) -> bool {
         let slot = &*self.slot;
@@ -31,6 +32,7 @@ impl StreamView<'_> {
         if !slot.backlog.is_empty() {
             return true;
         }
+        // The stream is recovering or arriving from another shard, unless it has been deleted.
         let Some(closed) = slot.closed() else {
             return slot.config().is_some();
         };
@@ -97,7 +99,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Replaces what was known without the files by the stream that the files contain.
+    /// Replaces the closed stream's summary with the stream that was read from its files.
     fn finish_loading(&mut self, opened: Opened) {
         let orders = self.slot.opening_orders;
         assert_eq!(orders, 0, "an opening is done while its file work is out");
@@ -128,7 +130,7 @@ impl StreamView<'_> {
             let what = format!("is missing its file {}", file.name());
             self.context.responder.report(&name, &what);
         }
-        // A replica is repaired from the others.
+        // A replica raises no alert, because it is repaired from the other replicas.
         if report != Report::default() && !stream.log().is_replicated() {
             let what = "has damaged files: stop the server and check them";
             self.context.responder.report(&name, what);
@@ -169,8 +171,9 @@ impl StreamView<'_> {
         self.end_start();
     }
 
-    /// Reports the opened stream's configuration to the front. This is called only when the backlog
-    /// is empty or reaches a request for the catalog, so that no update overtakes the backlog.
+    /// Reports the opened stream's configuration to the frontend, which owns the account's catalog.
+    /// Call this only when the backlog is empty, or when its next item is a request for the
+    /// catalog, so that no update overtakes the backlog.
     pub(super) fn announce_open(&mut self) {
         let slot = &mut *self.slot;
         if let State::Open(open) = &slot.state

@@ -1,5 +1,5 @@
-//! Message batches: consecutive messages for one subscription, which the host dispatches with a
-//! single lookup. *Hot path.*
+//! Message batches: consecutive messages for one subscription, which the host (the part that runs
+//! an account's streams on one shard) dispatches with a single lookup. *Hot path.*
 //!
 //! The first message of a batch is always consumed. The stream consumes as many of the others as it
 //! can handle in the same way, and the rest start the next batch.
@@ -14,12 +14,12 @@ use crate::interest::InterestId;
 use crate::stream::{MessageBatch, Publication};
 
 impl JetStreamAccount {
-    /// Handles `first`, and any number of the following messages for the same subscription. Those
-    /// may come from other publishers of the same kind, so `clients` only identifies the publisher
-    /// of `first`.
+    /// Handles `first`, and any number of the following messages for the same subscription. The
+    /// following messages may come from other publishers of the same kind, so `clients` only
+    /// identifies the publisher of `first`.
     ///
-    /// The caller charges `price::IN_RUN` for each further message that is consumed, and for its
-    /// bytes. [`JetStreamAccount::take_steps`] reports any work beyond that.
+    /// The caller charges `price::BATCHED_MESSAGE` for each further message that is consumed, and
+    /// for its bytes. [`JetStreamAccount::take_steps`] reports any work beyond that.
     #[inline]
     pub fn take_run<'a>(
         &mut self,

@@ -1,7 +1,8 @@
-//! The messages between an account's front and its hosts. *Control path.*
+//! The messages between an account's frontend and its hosts. *Control path.*
 //!
-//! Messages are plain values, and stay in order between any two shards. They identify a stream by
-//! number, so a late message never reaches a new stream with the same name.
+//! The frontend takes the account's API requests and owns its catalog. Each host runs the account's
+//! streams on one shard. Messages are plain values, and stay in order between any two shards. They
+//! identify a stream by its id, so a late message never reaches a new stream with the same name.
 
 use super::backlog::QueuedMessage;
 use super::open_stream::OpenStream;
@@ -29,7 +30,7 @@ pub(super) enum Content {
     ToFront(ShardId, ToFront),
 }
 
-/// A client's request that the front has forwarded.
+/// A client's request that the frontend has forwarded.
 #[derive(Debug)]
 pub(super) struct Forwarded {
     pub(super) message: QueuedMessage,
@@ -43,7 +44,7 @@ pub(super) struct Forwarded {
 pub(super) enum ToHost {
     /// Confirmed with [`ToFront::Changed`].
     Change(StreamId, Change),
-    /// The host responds to the client.
+    /// A client's request, to which the host responds.
     Ask(StreamId, ForwardReason, Forwarded),
     /// Renames the stream to the name found in its files.
     Rename(StreamId, Box<Entry>),
@@ -51,9 +52,9 @@ pub(super) enum ToHost {
     Survey { number: u64, streams: Vec<StreamId> },
     /// A command from the coordinator of a clustered server.
     Order(HostCommand),
-    /// Moves the stream's direct gets into the mirrors' queue group, or out of it.
+    /// Moves the stream's direct gets into the mirrors' queue group (`true`), or out of it.
     ShareGets(StreamId, bool),
-    /// From another host.
+    /// A step in moving a stream, sent by the other host.
     Move(StreamId, MoveStep),
 }
 
@@ -62,7 +63,8 @@ pub(super) enum ToHost {
 pub(super) enum Change {
     Create(Box<Entry>, Arc<AccountCapacity>, Forwarded),
     Update(Box<StreamConfig>, Forwarded),
-    /// Has no request if the whole account is being purged.
+    /// Has no request if no client asked for the deletion, as when the whole account is being
+    /// purged.
     Delete(Option<Forwarded>),
     /// A move that the host has requested. The new host confirms it, unless the old one declines.
     Move(ShardId),
@@ -96,11 +98,11 @@ pub(super) enum ToFront {
     Surveyed(u64, Box<HostStats>),
     /// The host has received this many more bytes of [`ToHost::Ask`].
     Taken(usize),
-    /// The restore of the named stream has failed. The front then deletes it.
+    /// The restore of the named stream has failed. The frontend then deletes it.
     GivenUp(StreamId, String),
     /// The mirror now serves direct gets for the named external origin, or for none.
     AnswersFor(StreamId, Option<String>),
-    /// The named stream is ready to move to the given shard. The front may ignore the request.
+    /// The named stream is ready to move to the given shard. The frontend may ignore the request.
     WantsMove(StreamId, String, ShardId),
 }
 
@@ -128,7 +130,7 @@ pub(super) struct HostStats {
 /// A message between the old and the new host of a moving stream.
 #[derive(Debug)]
 pub(super) enum MoveStep {
-    /// From the old host to the new one.
+    /// From the old host to the new one: announces the stream. Holds the old host's shard.
     Expect(
         ShardId,
         Box<StreamConfig>,
@@ -137,13 +139,15 @@ pub(super) enum MoveStep {
     ),
     /// To the old host: the new shard is not accepting streams now.
     Declined,
-    /// To both hosts: the gate has switched on all shards.
+    /// To both hosts: all shards have passed the stream's gate, and now route its messages to the
+    /// new host.
     Switched,
     /// To the new host, with the requests that found no responder during the move.
     Arrive(Box<OpenStream>, Vec<QueuedMessage>, Option<Box<Carried>>),
 }
 
-/// A host reports received request bytes in steps of this size.
+/// A host sends `ToFrontend::Received` each time it has received this many more bytes of forwarded
+/// requests.
 pub(super) const TAKEN_STEP: usize = 16 << 10;
 
 impl From<FromCoordinator> for HostMessage {

@@ -2,23 +2,23 @@
 //!
 //! | part | where | work |
 //! |---|---|---|
-//! | front, with the catalog | on one shard | receives API requests; decides, forwards, gathers |
+//! | frontend | on one shard | owns the catalog; decides or forwards API requests |
 //! | host | on each shard with streams | runs them; receives their messages, pulls and acks |
 //!
-//! | the front, and what it shares with hosts | |
+//! | the frontend, and what it shares with hosts | |
 //! |---|---|
-//! | `front` | receives the API requests, and owns the catalog |
-//! | `messages` | the messages between the front and the hosts |
-//! | `interests` | the subscriptions of a front or a host in its account |
+//! | `frontend` | receives the API requests, and owns the catalog |
+//! | `messages` | the messages between the frontend and the hosts |
+//! | `interests` | the subscriptions of a frontend or a host in its account |
 //! | `responder` | responses that do not wait for the disk, and advisories |
 //! | `audit` | audit advisories for API requests |
-//! | `backlog` | queues of messages that wait for the front or for a stream to load |
+//! | `backlog` | messages queued for the frontend, or for a stream to load |
 //! | `outputs`, `stream_outlet` | the outputs that the shard must execute, in order |
 //! | `history` | records the events for changes that the host makes to a stream |
 //!
 //! | the main parts of a host | |
 //! |---|---|
-//! | `stream_host` | dispatches messages and turns to streams |
+//! | `stream_host` | dispatches messages to streams, and runs them |
 //! | `table`, `slot` | the streams, and the life cycle of each |
 //! | `context` | the state that all streams share |
 //! | `view` | operations on one stream |
@@ -43,7 +43,7 @@
 //! | `message_batch` | consecutive messages for one subscription, dispatched together |
 //! | `publishes` | messages on a stream's subjects |
 //! | `gets` | direct gets |
-//! | `requests` | requests forwarded by the front, pull requests, and non-plain gets |
+//! | `requests` | forwarded API requests, pull requests, and non-plain gets |
 //! | `clients` | acks and flow control responses |
 //! | `effects` | the subscriptions and messages of mirrors, sources, backups and services |
 //! | `services` | registers an account's services, and runs their founder |
@@ -54,30 +54,34 @@
 //! |---|---|
 //! | `usage` | the bytes that the streams hold, and the account's and server's limits |
 //! | `cache` | the account's part of the server's cache |
-//! | `full`, `refusals` | logs and counts the rejections at a limit |
-//! | `survey` | the stats of streams and consumers, for lists and the monitor |
+//! | `limit_rejections`, `refusals` | logs and counts rejections at a limit |
+//! | `stats` | the stats of streams and consumers, for lists and the monitor |
 //! | `archive_tap` | lists and reads streams for the archive |
 //! | `diagnosis` | pending messages, inboxes and dead letters, for the console |
 //!
-//! In a cluster, the coordinator owns the catalog (`coordinator`). The front only forwards
+//! In a cluster, the coordinator owns the catalog (`coordinator`). The frontend only forwards
 //! requests, and a host has a replica for each stream.
 //!
-//! The front and the hosts share only byte counters (`capacity`). They communicate through
+//! The frontend and the hosts share only byte counters (`capacity`). They communicate through
 //! [`HostMessage`]s.
 //!
-//! An account is sans-IO. Messages, the time and file results come in as values. Subscriptions,
-//! messages and file operations go out as values.
+//! A `JetStreamAccount` is sans-IO. Messages, the time and file results come in as values.
+//! Subscriptions, messages and file operations go out as values.
 //!
 //! How to use a [`JetStreamAccount`]
-//! - At startup, pass the parts that [`spread`] has assigned to this shard to `inherit`.
-//! - Pass the messages of its subscriptions to `take` and `take_run`, in arrival order. Pass a
-//!   [`HostMessage`] to `handle_host_message` after the NATS messages that arrived before it.
-//! - Call `run` while `poll_timeout` is not in the future. Each call does one slice of work.
+//! - At startup, pass the parts that [`distribute`] has assigned to this shard to `inherit`.
+//! - Pass the messages of its subscriptions to `handle_message` and `handle_batch`, in arrival
+//!   order. Pass a [`HostMessage`] to `handle_host_message` after the NATS messages that arrived
+//!   before it.
+//! - Call `run` while `poll_timeout` is not in the future. Each call does one slice (a bounded
+//!   amount) of work.
 //! - After each of these calls, execute the outputs from `poll_outputs`.
-//! - In a cluster, then call `poll_placed` and `poll_frame`. Pass incoming frames to `take_frame`.
-//! - At the end of a turn, `take_wal_requests` returns the file operations and the replicas'
-//!   updates. Pass their results to `file_done` and `hear_wal`.
-//! - Call `look_for_receivers` when clients of the account have subscribed, on any shard.
+//! - In a cluster, then call `poll_placement_change` and `poll_frame`. Pass incoming frames (Raft
+//!   messages) to `handle_frame`.
+//! - At the end of a turn (one pass of the shard's event loop), `take_wal_requests` returns the
+//!   file operations and the replicas' updates. Pass their results to `handle_file_result` and
+//!   `handle_wal_event`.
+//! - Call `recheck_push_interest` when clients of the account have subscribed, on any shard.
 //!
 //! Pull requests and acks for a consumer that does not exist get a no-responders status.
 //!
@@ -161,7 +165,8 @@ pub use startup::{Inherited, spread, superseded};
 pub use stream_move::Gate;
 pub use survey::{StreamTotals, Unhealthy};
 
-/// The progress of deleting an account's streams. Across shards, the maximum applies.
+/// The progress of deleting an account's streams. The variants are ordered, and the overall
+/// progress is the maximum over all shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purging {
     /// No restart can bring any of the streams back.
@@ -174,11 +179,11 @@ pub enum Purging {
     More,
 }
 
-/// The shard of this instance, and the shard of the account's front.
+/// The shard of this instance, and the shard of the account's frontend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
     pub shard: ShardId,
-    /// The shard of the account's front.
+    /// The shard of the account's frontend.
     pub front: ShardId,
     /// The number of shards.
     pub shards: usize,
@@ -198,13 +203,14 @@ impl Location {
 pub struct JetStreamAccount {
     location: Location,
     front: Option<Box<Front>>,
+    /// The state of the founder, which creates the streams that the account's services need.
     founding: Option<Box<Founding>>,
     host: StreamHost,
     /// Messages for other shards.
     outbox: VecDeque<(ShardId, HostMessage)>,
 }
 
-/// The first subscription id of a host. The front uses the lower ids.
+/// The first subscription id of a host. The frontend uses the lower ids.
 const FIRST_OF_HOST: InterestId = InterestId(100);
 
 impl JetStreamAccount {
@@ -313,8 +319,8 @@ impl JetStreamAccount {
         }
     }
 
-    /// Drops the owners, which keep a whole version of the server's configuration in memory. Call
-    /// this when the account loses JetStream, and do not run it again until
+    /// Drops `Server::owners`, which keeps a whole version of the server's configuration in memory.
+    /// Call this when the account loses JetStream, and do not run the account again before calling
     /// [`JetStreamAccount::set_limits`].
     pub fn forget_owners(&mut self) {
         let mut server = Server::clone(&self.host.context.responder.server);
@@ -365,8 +371,8 @@ impl JetStreamAccount {
         self.pass_host_messages(clients);
     }
 
-    /// Whether a subscription is for the messages of a stream or its origins, or for responses,
-    /// rather than for requests or acks.
+    /// Whether a subscription carries data rather than requests or acks. Data means publishes to a
+    /// stream, messages that it mirrors or sources, and responses.
     pub fn is_for_messages(&self, id: InterestId) -> bool {
         let context = &self.host.context;
         let known = context.interests.get(id).or_else(|| context.retired(id));
@@ -393,7 +399,7 @@ impl JetStreamAccount {
     }
 
     /// The bytes queued behind a subscription: for the disk, for a loading stream, or for the
-    /// front. Publishers should be slowed down while this is high.
+    /// frontend. Publishers should be slowed down while this is high.
     pub fn waiting_bytes(&self, id: InterestId) -> u64 {
         match &self.front {
             Some(front) if id < FIRST_OF_HOST => front.waiting_bytes() as u64,
@@ -428,7 +434,8 @@ impl JetStreamAccount {
         self.pass_host_messages(clients);
     }
 
-    /// Delivers the messages between the local front and host, and queues those for other shards.
+    /// Delivers the messages between the local frontend and host, and queues those for other
+    /// shards.
     fn pass_host_messages(&mut self, clients: &mut dyn Interest) {
         let here = self.location.shard;
         let host = &mut self.host;
@@ -460,8 +467,8 @@ impl JetStreamAccount {
             .count(front.responder.meter.take());
     }
 
-    /// Starts moving a stream to another shard. Returns whether a move is possible. The stream may
-    /// still end up staying.
+    /// Starts moving a stream to another shard. Returns whether a move is possible. Even then, the
+    /// move may be abandoned later.
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, time: Moment) -> bool {
         assert_ne!(to, self.location.shard, "a stream moves to another shard");
         self.host.context.responder.time = time;
@@ -473,13 +480,14 @@ impl JetStreamAccount {
         self.host.moves.are_under_way()
     }
 
-    /// Reports each stream that has done work since the last call, with its steps.
+    /// Reports each stream that has done work since the last call, with the amount of that work in
+    /// budget steps.
     pub fn take_work(&mut self, report: impl FnMut(StreamId, u64)) {
         self.host.take_work(report);
     }
 
-    /// The time to pass to the other methods. In a cluster, the cluster's clock overrides the
-    /// server's `own`.
+    /// The time to pass to the other methods. In a cluster, the cluster's clock overrides
+    /// `server_clock`.
     #[inline]
     pub fn time(&self, own: WallClock, now: Now) -> Moment {
         let context = &self.host.context;
@@ -546,7 +554,7 @@ impl JetStreamAccount {
         self.host.next_order(self.location.shard)
     }
 
-    /// Passes all file operations, and all other requests for the write-ahead log, to `give`.
+    /// Passes all file operations, and all other requests for the write-ahead log, to `emit`.
     #[inline]
     pub fn take_wal_requests(&mut self, mut give: impl FnMut(WalRequest)) {
         while let Some((log, order)) = self.poll_file_op() {
@@ -575,7 +583,7 @@ impl JetStreamAccount {
     }
 
     /// Runs the next step of deleting all of the account's streams. The caller repeats this on all
-    /// shards, starting with the front's, until all are done or have failed. In between, it must
+    /// shards, starting with the frontend's, until all are done or have failed. In between, it must
     /// deliver messages and execute file operations, but need not call [`JetStreamAccount::run`].
     pub fn purge_some(&mut self, time: Moment, clients: &mut dyn Interest) -> Purging {
         self.host.context.responder.time = time;
@@ -585,8 +593,8 @@ impl JetStreamAccount {
         of_front.unwrap_or(Purging::Done).max(of_host)
     }
 
-    /// Whether any stream is leader while another server could take over, or still owes responses
-    /// as a former leader.
+    /// Whether this server leads a stream that another server could take over, or still owes
+    /// responses for a stream that it used to lead.
     pub fn has_to_hand_over(&self, now: Now) -> bool {
         let replicas = self.host.replicas.as_ref();
         replicas.is_some_and(|all| all.have_to_hand_over(self.host.context.cluster(), now))

@@ -20,10 +20,11 @@ pub(super) struct Failure {
 /// The messages that a replica without a configuration can still supply to other replicas.
 #[derive(Debug)]
 pub(super) enum Salvage {
-    /// Startup did not keep the log, so the next attempt will show.
+    /// Not known yet, because startup did not keep the log. The next attempt to open the files
+    /// decides.
     Unknown,
     Nothing,
-    /// The log is only read, and is dropped at the next attempt.
+    /// The replica's log, which is only read. It is dropped at the next attempt to open the files.
     Messages(Box<Log>),
 }
 
@@ -34,10 +35,12 @@ pub(super) const WAIT_MIN: Duration = Duration::from_millis(250);
 const WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// The size up to which a client waits for a stream to open. Reading this much takes a few
-/// milliseconds. Each multiple of it adds one second to the maximum backoff.
+/// milliseconds. For a larger stream, each multiple of this size adds one second to the maximum
+/// backoff.
 pub(super) const SMALL_BYTES: u64 = 4 << 20;
 
-/// Number of attempts after which a failure counts as permanent. They take about eight seconds.
+/// Number of attempts after which a failure counts as permanent. That many attempts take about
+/// eight seconds.
 const PASSING_ATTEMPTS_MAX: u32 = 6;
 
 impl Failure {
@@ -46,7 +49,7 @@ impl Failure {
         self.outage != Outage::Unreadable || self.attempts >= PASSING_ATTEMPTS_MAX
     }
 
-    /// Records a failed attempt that follows `earlier` others, for a stream of size `bytes`.
+    /// Records a failed attempt that follows `prior_attempts` others, for a stream of size `bytes`.
     pub(super) fn new(outage: Outage, earlier: u32, bytes: u64, now: Now) -> Failure {
         let longest = WAIT_MAX + Duration::from_secs(bytes / SMALL_BYTES);
         let wait = WAIT_MIN.saturating_mul(2_u32.saturating_pow(earlier));

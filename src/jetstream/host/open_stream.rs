@@ -1,5 +1,5 @@
-//! An open stream in its host: when it runs, when its log is written, and its resource usage. *Hot
-//! path.*
+//! An open stream, as seen by its host (the part that runs an account's streams on one shard): when
+//! it runs, when its log is written, and its resource usage. *Hot path.*
 
 use crate::consumer::{Interest, Moment};
 use crate::host::late_flush::{self, QuiescentFlushes};
@@ -20,9 +20,10 @@ pub(super) struct OpenStream {
     quiescent_flushes: QuiescentFlushes,
     /// When the log retries failed operations.
     retry_at: Now,
-    /// When to review the replies that are blocked by a disk error, and that error.
+    /// When to check whether the replies that a disk error is blocking should fail, and that error.
     review: Option<(Now, FileError)>,
-    /// Since when changes that affect many messages have kept the log from starting a commit batch.
+    /// Since when a change that affects many messages, such as a purge, has kept the log from
+    /// starting a commit batch (a group commit).
     held_back_since: Now,
     pub(super) counted: Counted,
     /// In a cluster: the stream's claim on the servers' free space.
@@ -35,7 +36,8 @@ pub(super) struct OpenStream {
 const FLUSH_AFTER: Duration = Duration::from_millis(100);
 
 /// Once commit batches have been held back for this long, consumers are paused too. Otherwise their
-/// acks could keep starting such changes, and no publisher would get an acknowledgement.
+/// acks could keep starting changes that affect many messages, and no publisher would get an
+/// acknowledgement.
 const HELD_BACK_MAX: Duration = Duration::from_millis(250);
 
 /// How long a log waits after an I/O error before it retries.
@@ -140,10 +142,12 @@ impl OpenStream {
             .min(self.stream.feeds_next_time())
             .min(self.stream.transfers_next_time())
             .min((self.stream.service()).map_or(Now::NEVER, |it| it.next_time(time)));
+        // While reads are failing, `earliest` keeps the stream and its consumers from retrying in a
+        // busy loop.
         stream.min(consumers).max(earliest).min(log)
     }
 
-    /// Cancels the flush timer, until [`OpenStream::take_orders`] sets it again.
+    /// Cancels the flush timer. [`OpenStream::take_file_ops`] may set it again.
     pub(super) fn forget_flush(&mut self) {
         self.flush_at = Now::NEVER;
     }
@@ -166,7 +170,7 @@ impl OpenStream {
 
     /// Collects the file operations that are due. Returns when the stream must run again for the
     /// remaining ones. `now` is [`Now::NEVER`] during shutdown. `is_delayed` means that the commit
-    /// is waiting for other clients.
+    /// is being delayed so that more clients can share its fsync.
     pub(super) fn take_orders(
         &mut self,
         now: Now,

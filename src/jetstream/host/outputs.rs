@@ -25,13 +25,15 @@ pub enum Output {
     /// A line for the debug log.
     Debug(String),
     Interest(InterestChange),
+    /// Switches the routing of a moving stream's messages to its new shard.
     Gate(Gate),
     /// A message for the same account on another shard.
     ToShard(ShardId, HostMessage),
     ToCoordinator(ToCoordinator),
     /// Publishes a payload to a subject in the system account.
     SystemMessage(String, Vec<u8>),
-    /// A message from a feed, a transfer or a service.
+    /// A message that a stream sends for a mirror or source, for a backup or restore, or for its
+    /// service.
     Outbound(OutboundMessage),
 }
 
@@ -43,7 +45,7 @@ pub struct Messages<'a> {
 }
 
 impl JetStreamAccount {
-    /// Passes all outputs to `take`, and returns the messages that must follow them.
+    /// Passes all outputs to `emit`, and returns the messages that must follow them.
     #[inline]
     pub fn poll_outputs(&mut self, mut take: impl FnMut(Output)) -> Messages<'_> {
         let context = &mut self.host.context;
@@ -86,8 +88,8 @@ impl JetStreamAccount {
         Messages { account: self }
     }
 
-    /// Passes only the outputs that stay within the server to `take`. For an account that has lost
-    /// JetStream, but whose purge must continue.
+    /// Passes only the outputs that stay within the server to `emit`. Use this for an account that
+    /// has lost JetStream, but whose purge must continue.
     #[inline]
     pub fn poll_shard_outputs(&mut self, mut take: impl FnMut(Output)) {
         while let Some(gate) = self.host.moves.gates.pop_front() {
@@ -113,8 +115,8 @@ impl JetStreamAccount {
 
 impl Messages<'_> {
     /// Passes the requests for stream leaders to `send`, each as a system account subject and a
-    /// payload. `send` returns whether the subject still has a leader. If one does not, this
-    /// returns `true`, and there are more outputs to poll.
+    /// payload. `send` returns whether the subject still has a leader. Returns `true` if any
+    /// subject had no leader. The caller must then poll for outputs again.
     #[inline]
     pub fn ask_leaders(&mut self, send: impl FnMut(&str, &[u8]) -> bool) -> bool {
         let context = &mut self.account.host.context;

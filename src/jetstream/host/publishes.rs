@@ -2,7 +2,7 @@
 //!
 //! The quota of the account, the server and a majority of the replicas is computed once per batch,
 //! and the stream's usage is counted once. A batch ends before it could exhaust the index memory,
-//! and where a replicated stream's open entry is full.
+//! or when a replicated stream's open entry (the Raft entry being filled) is full.
 
 use super::stream_host::StreamHost;
 use crate::consumer::Interest;
@@ -10,16 +10,16 @@ use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::price;
 use trunkline_consensus::replica::ENTRY_BYTES;
 
-/// Upper bound on the index bytes per counted byte of a message: a two-byte token may need a whole
-/// node.
+/// Upper bound on the index memory that one byte of a message can need. A two-byte subject token
+/// may need a whole node of the subject tree.
 const INDEX_FACTOR: u64 = 64;
 
 /// The index bytes needed for one message with the longest subject.
 const INDEX_BYTES_OF_MESSAGE: u64 = 32 << 10;
 
 impl StreamHost {
-    /// Passes `first`, and as much of its batch as the stream accepts. Rejects `first` if the
-    /// stream is offline.
+    /// Passes the message `first` to the stream, along with as many messages from `rest` as the
+    /// stream accepts. Rejects `first` if the stream is offline.
     #[inline]
     pub(super) fn handle_publishes<'a>(
         &mut self,
@@ -37,7 +37,8 @@ impl StreamHost {
         let index = view.context.usage.index.allowance();
         let mut bytes_max = index.saturating_sub(INDEX_BYTES_OF_MESSAGE) / INDEX_FACTOR;
         if let Some(own) = open.stream.log().replication() {
-            // An entry that could not be closed has grown beyond its size, hence the remainder.
+            // If the open entry could not be closed, it may already exceed `ENTRY_BYTES`, hence the
+            // modulo.
             let left = ENTRY_BYTES - own.open_bytes().unwrap_or(0) % ENTRY_BYTES;
             bytes_max = bytes_max.min(left.saturating_sub(first.payload.len()) as u64);
         }

@@ -25,7 +25,6 @@ impl ReadyQueue {
         self.keys.front().copied()
     }
 
-    /// Pops the first key.
     pub(super) fn take(&mut self) -> Option<u32> {
         let key = self.keys.pop_front()?;
         self.is_in[key as usize] = false;

@@ -19,7 +19,8 @@ pub enum Limit {
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     pub(super) counts: [u64; Limit::ALL.len()],
-    /// Number of consistent gets that no majority confirmed in time.
+    /// Number of consistent gets that failed because a majority of replicas did not confirm the
+    /// read in time.
     pub(super) unconfirmed_gets: u64,
     /// Warnings for the log, without duplicates.
     pub(super) warnings: Vec<String>,
@@ -46,7 +47,7 @@ impl Limit {
         }
     }
 
-    /// The limit's key in the configuration file, if it has one.
+    /// The limit's key in the configuration file, or a descriptive name if it has no key.
     pub fn name(self) -> &'static str {
         match self {
             Limit::AccountMemory => "max_memory",
@@ -59,7 +60,8 @@ impl Limit {
         }
     }
 
-    /// The log line for a rejection in `account`. It starts like nats-server's.
+    /// The log line for a rejection in `account`. It starts with the same words as nats-server's
+    /// line.
     pub(super) fn line(self, account: &str) -> String {
         let (whose, what) = match self {
             Limit::AccountMemory | Limit::AccountFiles => ("account", "messages"),

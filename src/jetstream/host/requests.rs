@@ -1,5 +1,6 @@
-//! Handles requests at a host: those forwarded by the front, pull requests, and direct gets.
-//! *Control path, except for pull requests and direct gets.*
+//! Handles requests at a host (the part that runs an account's streams on one shard). These are
+//! pull requests, direct gets, and the API requests that the account's frontend forwards. *Control
+//! path, except for pull requests and direct gets.*
 
 use super::context::HostContext;
 use super::deletions::DeletionReply;
@@ -36,7 +37,8 @@ pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
 
 impl StreamHost {
     pub(super) fn handle_host_message(&mut self, message: ToHost, clients: &mut dyn Interest) {
-        // The previous request may have used a lot of memory.
+        // The previous request may have used a lot of memory, so bring the shared accounting up to
+        // date first.
         self.context.usage.assets.settle();
         match message {
             ToHost::Change(id, change) => {
@@ -126,6 +128,7 @@ impl StreamHost {
                 return Some(true);
             }
             Change::Move(to) => {
+                // If the move starts, the new host confirms it later. Otherwise it has failed.
                 return (!self
                     .moves
                     .leave(&mut self.streams, &mut self.context, id, to, None))
@@ -338,8 +341,8 @@ impl HostContext {
 }
 
 impl StreamTable {
-    /// Creates a stream. The memory limit applies only if `is_new`. An additional replica of an
-    /// already admitted stream is always created.
+    /// Creates a stream. The memory limit applies only if `is_new`, and not to an additional
+    /// replica of a stream that already exists.
     pub(super) fn create(
         &mut self,
         context: &mut HostContext,

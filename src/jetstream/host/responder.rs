@@ -1,5 +1,6 @@
-//! Sends a front's or a host's own messages to clients: responses that do not wait for the disk,
-//! and advisories. *Control path.*
+//! Sends the messages that do not come from a stream: responses that do not wait for the disk, and
+//! advisories. Each account's frontend (which takes API requests) and each of its hosts (which run
+//! streams) has one `Responder`. *Control path.*
 
 use super::audit::{self, Audited, Audits, DIGITS, TICKET};
 use crate::advisory::{AUDIT_SUBJECT, Advisory, ClusterEvent, Origin};
@@ -25,7 +26,7 @@ use trunkline_protocols::protocol::reply::no_responders_headers;
 pub(super) struct Responder {
     pub(super) account: Box<str>,
     pub(super) server: Arc<Server>,
-    /// The time of the current call.
+    /// The current time, which the owner sets each time it is called.
     pub(super) time: Moment,
     /// Generates names that are visible to clients.
     names: Secrets,
@@ -228,8 +229,8 @@ impl Responder {
             .then(|| Box::new(Actor::from(&self.client_of(message.headers, clients))))
     }
 
-    /// The destination for a request's response: its reply subject, or a ticket if the request is
-    /// audited.
+    /// The destination for a request's response: its reply subject, or, if the request is audited,
+    /// a ticket (a pseudo-subject that identifies the request and contains its reply subject).
     pub(super) fn reply_to<'a>(
         &mut self,
         message: &Publication<'a>,

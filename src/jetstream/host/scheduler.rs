@@ -1,4 +1,4 @@
-//! Tracks the pending work of a host's streams. *Hot path.*
+//! Tracks the pending work of a host's streams: those of one account on one shard. *Hot path.*
 
 use super::ready_queue::ReadyQueue;
 use crate::file_work::WalRequest;
@@ -14,7 +14,7 @@ pub(super) struct Scheduler {
     pub(super) busy: ReadyQueue,
     /// The wake-up times of the other streams.
     wakes: BTreeSet<(Now, u32)>,
-    /// The wall clock that was used to convert dates to these times.
+    /// The wall clock with which `timers` was computed. A change shows that the clock was stepped.
     pub(super) clock: Option<WallClock>,
     /// Streams that may have messages to send.
     pub(super) speaking: ReadyQueue,
@@ -22,20 +22,21 @@ pub(super) struct Scheduler {
     pub(super) changed: ReadyQueue,
     /// File operations that were collected from a stream but not yet returned.
     pub(super) orders: VecDeque<(LogId, FileOp)>,
-    /// Member updates and move notifications for the write-ahead log.
+    /// Raft member updates and move notifications for the write-ahead log.
     pub(super) wal_requests: Vec<WalRequest>,
     /// Streams with push consumers that have no subscriber.
     pub(super) unheard: Unheard,
-    /// Streams that have done work since the driver last asked.
+    /// Streams that have done work since their work stats were last collected.
     pub(super) active: ReadyQueue,
-    /// The server is about to stop.
+    /// The first phase of shutdown has begun: the server is about to stop.
     pub(super) is_closing: bool,
-    /// The server is stopping, so changes are written without waiting to be batched.
+    /// The final phase of shutdown has begun, so changes are written without waiting to be batched.
     pub(super) is_stopping: bool,
 }
 
 impl Scheduler {
-    /// Moves a stream's timer from `wake`, which is stored in its slot, to `at`.
+    /// Moves a stream's timer to `at`. `stored_wake_at` is the timer's current time, as stored in
+    /// the stream's slot, and is updated too.
     #[inline]
     pub(super) fn set_wake(&mut self, key: u32, wake: &mut Now, at: Now) {
         if *wake < Now::NEVER {

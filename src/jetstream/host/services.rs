@@ -1,5 +1,6 @@
-//! Registers an account's services, runs their founder, and exposes them to the monitor. *Control
-//! path.*
+//! Registers an account's services, runs their founder, and exposes them to the monitor. A
+//! *service* is a state machine that keeps its data in a stream, such as the MQTT session store.
+//! The *founder* creates the streams that the services need. *Control path.*
 
 use super::{FIRST_OF_HOST, JetStreamAccount};
 use crate::consumer::{Interest, Moment};
@@ -11,10 +12,11 @@ use std::any::Any;
 /// The subscription for responses to the founder.
 pub(super) const OF_FOUNDER: InterestId = InterestId(FIRST_OF_HOST.0 - 1);
 
-/// The state of a founder. Only the host on the shard of the account's front can have one.
+/// The state of a founder. It only exists on the shard that takes the account's API requests.
 #[derive(Debug)]
 pub(super) struct Founding {
     pub(super) founder: Box<dyn Founder>,
+    /// The subscription to the founder's inbox, until the shard has been asked to add it.
     pub(super) interest: Option<InterestChange>,
     pub(super) notice: Option<&'static str>,
 }

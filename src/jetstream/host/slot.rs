@@ -1,4 +1,4 @@
-//! The life cycle of a stream in its host.
+//! The life cycle of a stream in its host (the part that runs an account's streams on one shard).
 //!
 //! ```text
 //! Unloaded ──► Loading ──► Recovering ──► Open        a new stream starts as Open
@@ -40,27 +40,28 @@ pub(super) struct StreamSlot {
     pub(super) orders_out: usize,
     /// The stream is about to move to another shard, and starts no file operations.
     pub(super) is_leaving: bool,
-    /// The stream's work since the driver last asked.
+    /// The stream's work, in budget steps, since its work stats were last collected.
     pub(super) steps: u64,
     /// The stream is loading because of startup, not because of a client's request.
     pub(super) is_starting: bool,
-    /// Whether the front knows that the stream is open.
+    /// Whether the account's frontend, which owns the catalog, knows that the stream is open.
     pub(super) is_announced: bool,
     /// Whether the stream subscribes to pull requests and acks.
     pub(super) serves_consumers: bool,
     pub(super) serves_direct_gets: bool,
     /// A local mirror serves the direct gets for an external stream with the same name.
     pub(super) has_sharing_mirror: bool,
-    /// Set once the front has agreed to the stream's move: the requests that have found no
+    /// Set once the frontend has agreed to the stream's move: the requests that have found no
     /// responder since.
     pub(super) unanswered: Option<Vec<QueuedMessage>>,
     /// In a cluster: the stream's share of the account's usage.
     pub(super) counted: CountedUsage,
-    /// In a cluster: whether the stream subscribes to its subjects. `serves_reads` is whether it
-    /// may serve direct gets.
+    /// In a cluster: whether this replica is serving as the leader, and so subscribes to the
+    /// stream's subjects.
     pub(super) is_serving: bool,
-    /// The stream's files cannot be opened, and removing it sets them aside.
+    /// Whether removing the stream sets its files aside instead of deleting them.
     pub(super) keeps_files: bool,
+    /// In a cluster: whether this replica may serve direct gets.
     pub(super) serves_reads: bool,
 }
 
@@ -111,7 +112,7 @@ pub(super) enum Queued {
     Forwarded(ForwardReason, Forwarded),
 }
 
-/// The values that a stream adds to its host's tally.
+/// The values that a stream adds to its host's usage totals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Counted {
     pub(super) tier: usize,
@@ -120,7 +121,7 @@ pub(super) struct Counted {
     pub(super) consumers: usize,
 }
 
-/// A stream's share of its host's tally.
+/// A stream's share of its host's usage totals.
 #[derive(Debug, Default)]
 pub(super) struct CountedUsage {
     /// `None` unless the stream is serving here.
@@ -210,7 +211,8 @@ impl StreamSlot {
         }
     }
 
-    /// The salvage from the last attempt to open the files, unless another attempt is in progress.
+    /// The messages that could be salvaged in the last attempt to open the files, unless another
+    /// attempt is in progress.
     pub(super) fn salvage(&mut self) -> Option<&mut Salvage> {
         match &mut self.state {
             State::Failed(closed) => match &mut closed.cause {

@@ -21,7 +21,8 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ShardId;
 use trunkline_log::{Opened, StreamDirectory};
 
-/// One shard's part of a stream found at startup. The catalog and the host each receive their part
+/// One shard's part of a stream found at startup. A stream has two parts: one for its account's
+/// catalog, which the frontend owns, and one for the host that will run it. Both are delivered
 /// before any client is served.
 #[derive(Debug)]
 pub struct Inherited {
@@ -38,7 +39,7 @@ pub struct Inherited {
 pub(super) enum Part {
     Catalog(Box<Listed>),
     Host(Restored),
-    /// Notifies the front that all streams of a formerly [`Restored::Unlisted`] account have
+    /// Notifies the frontend that all streams of a formerly [`Restored::Unlisted`] account have
     /// arrived.
     EndOfListing,
 }
@@ -52,7 +53,7 @@ pub(super) struct Listed {
 }
 
 impl Inherited {
-    /// The marker for the front of an account whose directory was listed after startup. It is
+    /// The marker for the frontend of an account whose directory was listed after startup. It is
     /// delivered once all shards have registered the streams.
     pub fn end_of_listing(account: &str) -> Inherited {
         Inherited {
@@ -85,8 +86,8 @@ impl Inherited {
         self.is_purged.load(Relaxed)
     }
 
-    /// Marks the stream as purged, so that the catalog omits it. Returns the part that represents
-    /// the stream if removing its files fails.
+    /// Marks the stream as purged, so that the catalog omits it. Returns a replacement part, which
+    /// registers the stream as offline. Use it if removing the files fails.
     pub fn purge(self) -> Inherited {
         self.is_purged.store(true, Relaxed);
         let unopened = Unopened {
@@ -101,8 +102,9 @@ impl Inherited {
     }
 }
 
-/// Distributes a store's streams over the shards, and returns the parts for each shard. `front_of`
-/// returns the shard of an account's front. An account's largest streams each get their own shard.
+/// Distributes a store's streams over the shards, and returns the parts for each shard.
+/// `frontend_of` returns the shard of an account's frontend. An account's largest streams each get
+/// their own shard.
 pub fn spread(
     mut found: Vec<(Arc<StreamDirectory>, Restored)>,
     shards: usize,
@@ -148,7 +150,7 @@ pub fn spread(
             continue;
         };
         if let Some(first) = placement.get(&entry.config.name) {
-            // That host skips the duplicate, and logs why.
+            // The name is taken. The host of the existing stream skips the duplicate, and logs why.
             give(first.host, Part::Host(restored));
             continue;
         }
@@ -166,11 +168,12 @@ pub fn spread(
 }
 
 /// Finds the directories that are superseded by another directory of the same stream, and returns
-/// their indexes in `found`. The most recently created stream keeps the name, except that a copy
-/// that the cluster has left out yields to the one that the cluster runs.
+/// their indexes in `found`. The most recently created stream keeps the name. As an exception, a
+/// copy that has never been in the cluster yields to one that has.
 ///
 /// A crash between a deletion and the removal of its files leaves such a directory, but so does
-/// copying a backup into the store. The caller therefore sets them aside instead of removing them.
+/// copying a backup into the store. The caller therefore sets such directories aside instead of
+/// removing them.
 pub fn superseded<'a>(
     found: impl Iterator<Item = (&'a StreamDirectory, &'a Restored)>,
 ) -> BTreeSet<usize> {
@@ -195,6 +198,7 @@ pub fn superseded<'a>(
         copies.push((restored, rank, directory.number, place));
     }
     let in_cluster = |restored: &Restored| restored.states().map(|it| has_been_in_cluster(&it));
+    // Sort the preferred copies first. The first copy to claim a name and a number keeps them.
     let mut ranked = Vec::new();
     for ((account, name), copies) in &by_name {
         let has_replica = copies.len() > 1

@@ -1,7 +1,8 @@
 //! The streams of one account on one shard. *Hot path.*
 //!
-//! The host dispatches messages and turns to its streams. The work on a stream is done by a
-//! [`StreamView`] and, in a cluster, also by the stream's replica.
+//! The *host* dispatches messages to its streams, and runs them in slices (bounded units of work).
+//! The work on a stream is done by a [`StreamView`] and, in a cluster, also by the stream's
+//! replica.
 //!
 //! Invariant: `backlog_bytes` is the total size of all streams' backlogs.
 
@@ -37,7 +38,7 @@ pub(super) struct StreamHost {
     pub(super) replicas: Option<Box<Replicas>>,
     /// Total size of all streams' backlogs.
     backlog_bytes: usize,
-    /// Bytes of forwarded requests that were received but not yet reported to the front.
+    /// Bytes of forwarded requests that were received but not yet reported to the frontend.
     pub(super) taken_bytes: usize,
 }
 
@@ -47,7 +48,7 @@ const STREAMS_A_SLICE: usize = 4;
 /// Maximum number of backlog messages handled in one slice.
 const QUEUED_A_SLICE: usize = 64;
 
-/// All of a host's backlogs together may hold as much as this many full backlogs.
+/// Limits the total size of a host's backlogs, as a multiple of the limit for one backlog.
 const FULL_BACKLOGS_MAX: usize = 2;
 
 impl StreamHost {
@@ -141,9 +142,9 @@ impl StreamHost {
         replicas.handle_message(streams, context, key, role, message, clients);
     }
 
-    /// Handles a message that was in flight when its subscription was removed. Other subscribers
-    /// may want a published message, but nobody else responds to a pull request, a direct get or an
-    /// ack.
+    /// Handles a message that was in flight when its subscription was removed. A published message
+    /// gets no response, because other subscribers may want it. A pull request, a direct get or an
+    /// ack gets a no-responders status, because no other subscriber would respond.
     #[cold]
     pub(super) fn handle_late_message(&mut self, id: InterestId, message: &Publication<'_>) {
         if let Some(retired) = self.context.retired(id) {
@@ -154,9 +155,9 @@ impl StreamHost {
             .responder
             .without_domain(message.subject.as_bytes());
         if self.is_shared_get(message) {
-            // A status that names its subject is held back while that subject has other
-            // subscribers. But the other replicas are in the same queue group, and have not
-            // received this request.
+            // Send a status without the subject. The shard drops one that names its subject if that
+            // subject has other subscribers. The other replicas do subscribe, but in the same queue
+            // group, so they have not received this request.
             let responder = &mut self.context.responder;
             responder.answer(message.reply, NO_RESPONDERS, b"");
         } else if Call::of(&subject).is_some() || read_ack(&subject).is_some() {
@@ -215,6 +216,8 @@ impl StreamHost {
         let waiting_max = self.context.responder.server.capacity.disk.waiting_max();
         let max = usize::try_from(waiting_max).unwrap_or(usize::MAX);
         let max = max.min(BACKLOG_BYTES_MAX);
+        // An empty backlog accepts a message of any size, unless the host's total is already over
+        // its limit.
         backlog.is_empty() && self.backlog_bytes <= max * FULL_BACKLOGS_MAX
             || backlog.bytes() + bytes <= max
                 && self.backlog_bytes + bytes <= max * FULL_BACKLOGS_MAX
@@ -305,11 +308,11 @@ impl StreamHost {
             State::Open(_) | State::Recovering(_) => self.view(key).run(clients),
             State::Loading(..) => self.view(key).run_loading(),
             State::Deleting(_) => self.view(key).run_deleting(),
-            // The backlog is rejected first.
+            // A failed stream is only retried once the messages in its backlog have been rejected.
             State::Failed(_) if self.streams[key].backlog.is_empty() => self.view(key).run_failed(),
             State::Failed(_) | State::Unloaded(_) | State::Arriving(_) | State::Deleted => {}
         }
-        // Surveys wait only for the streams that are loading for startup.
+        // Stats queries wait only for the streams that are loading for startup.
         if self.context.start.loading != loading {
             self.answer_surveys();
         }
@@ -433,7 +436,7 @@ impl StreamHost {
 
     /// Handles the result of a file operation.
     pub(super) fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
-        // A deleted log does not wait for its reads.
+        // The stream may be gone, because a deleted log does not wait for its reads.
         let Some(key) = self.streams.key_of(log.stream()) else {
             return;
         };
@@ -453,8 +456,8 @@ impl StreamHost {
             if slot.is_leaving {
                 self.moves.ask_wal(&self.streams, &mut self.context, key);
             }
-            // A stream is normally counted when it runs, but the streams of an inactive account do
-            // not run.
+            // A stream's usage is normally recounted when it runs, but the streams of an inactive
+            // account do not run.
             self.context.scheduler.changed.add(key);
             if self.streams[key].orders_out == 0 {
                 self.view(key).count();

@@ -1,4 +1,5 @@
-//! Drains each stream's outgoing messages into the shard's outlet. *Hot path.*
+//! Drains each stream's outgoing messages into the shard's outlet, which routes them to their
+//! subscribers. *Hot path.*
 
 use super::audit::{is_ticket, reply_in};
 use super::responder::Responder;
@@ -9,7 +10,7 @@ use trunkline_base::budget::price;
 use trunkline_base::failures::{Failure, kept};
 
 /// The outlet for one stream. It counts the messages, and intercepts the responses to audited
-/// requests.
+/// requests, which are addressed to a ticket instead of a reply subject.
 struct StreamOutlet<'a, O> {
     outlet: &'a mut O,
     responder: &'a mut Responder,

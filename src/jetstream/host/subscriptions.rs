@@ -12,7 +12,8 @@ impl StreamView<'_> {
     pub(super) fn sync_subscriptions(&mut self) {
         let slot = &*self.slot;
         let (consumers, direct_gets) = match (slot.as_open(), slot.closed()) {
-            // The subscriptions for consumers stay, even when the consumers come and go.
+            // Once a stream has had a consumer, it keeps these subscriptions, even while it has
+            // none.
             (Some(open), _) => (
                 slot.serves_consumers || !open.stream.consumers().is_empty(),
                 open.stream.config().allow_direct,
@@ -20,7 +21,10 @@ impl StreamView<'_> {
             (None, Some(closed)) if slot.failure().is_none() => {
                 (slot.consumers() > 0, closed.entry.config.allow_direct)
             }
+            // An offline stream subscribes to everything, so that it can respond that it is
+            // offline.
             (None, Some(_)) => (true, true),
+            // The stream is arriving from another shard, or has been deleted.
             (None, None) => (slot.config()).map_or((false, false), |of| (true, of.allow_direct)),
         };
         let (consumers, direct_gets) = match self.context.cluster {
@@ -35,7 +39,8 @@ impl StreamView<'_> {
     /// The kind of subscription to use for the stream's direct gets.
     fn kind_of_gets(&self) -> InterestKind {
         let slot = &*self.slot;
-        // A mirror may serve its origin's gets on these very subjects, in the queue group.
+        // A mirror with the same name as its origin serves the origin's gets on the same subjects
+        // as its own. It must then use the queue group.
         let origin = slot.config().and_then(|it| it.mirror.as_ref());
         let is_namesake = origin.is_some_and(|origin| origin.name == slot.name);
         if self.context.cluster.is_some() || is_namesake || slot.has_sharing_mirror {
@@ -100,7 +105,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Whether the stream accepts messages, and runs its feeds and its service.
+    /// Whether the stream accepts messages, and runs its mirror, sources and service.
     pub(super) fn is_serving(&self) -> bool {
         self.context.cluster.is_none() || self.slot.is_serving
     }

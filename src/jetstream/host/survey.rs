@@ -41,7 +41,8 @@ pub struct StreamTotals {
     /// Streams that have moved here from another shard, and that have moved away, since startup.
     pub moved_here: u64,
     pub moved_away: u64,
-    /// In a cluster: replicated streams, streams that are led here, and the consumers of each.
+    /// In a cluster: the number of replicated streams. `led` counts the streams that are led here,
+    /// and the next two fields count the consumers of each set.
     pub replicated: u64,
     pub led: u64,
     pub replicated_consumers: u64,
@@ -52,7 +53,7 @@ pub struct StreamTotals {
     pub unconfirmed_gets: u64,
 }
 
-/// Why a stream is unhealthy. Displays as the predicate of a sentence about the stream.
+/// Why a stream is unhealthy. It displays as text that follows the stream's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unhealthy {
     /// Its replica on this server is not current, for this reason.
@@ -106,7 +107,8 @@ impl<'a> Sum<&'a StreamTotals> for StreamTotals {
     }
 }
 
-/// The front's request for the stats of some streams.
+/// A request for the stats of some streams, from the frontend (the part that takes the account's
+/// API requests).
 #[derive(Debug)]
 pub(super) struct Survey {
     number: u64,
@@ -116,9 +118,9 @@ pub(super) struct Survey {
 }
 
 impl StreamHost {
-    /// Reports `streams` to the front or, if that is empty, the account. Streams that are loading
-    /// for startup are reported only once they are open, because their checkpoints may be old and
-    /// messages may have expired.
+    /// Reports the stats of `streams` to the frontend. If the list is empty, reports only the
+    /// account's usage. Streams that are loading for startup are reported only once they are open,
+    /// because their checkpoints may be old and messages may have expired.
     pub(super) fn survey(&mut self, number: u64, streams: Vec<StreamId>) {
         self.answer_survey(Survey {
             number,
@@ -127,7 +129,7 @@ impl StreamHost {
         });
     }
 
-    /// Responds to the surveys that no longer need to wait.
+    /// Responds to the stats requests that no longer need to wait.
     #[inline]
     pub(super) fn answer_surveys(&mut self) {
         if self.context.start.surveys.is_empty() {
@@ -271,8 +273,8 @@ impl JetStreamAccount {
         self.host.context.is_restoring()
     }
 
-    /// The streams that are offline, lagging, or waiting for a user. The empty name stands for
-    /// unknown streams.
+    /// The streams that are offline, lagging, or waiting for a user. An empty name means that the
+    /// account's directory cannot be listed, so its streams are unknown.
     pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, Unhealthy)> {
         let host = &self.host;
         let offline = self.front.iter().flat_map(|front| front.offline_streams());

@@ -1,6 +1,7 @@
-//! A host's streams, indexed by key, by number and by name. *Hot path.*
+//! The streams of one account on one shard, indexed by key (the slot's index in the slab), by id
+//! and by name. *Hot path.*
 //!
-//! Invariant: each slot has a unique number, and a name maps to at most one slot. A deleted or
+//! Invariant: each slot has a unique id, and a name maps to at most one slot. A deleted or
 //! abandoned stream keeps its slot, but releases its name.
 
 use super::context::HostContext;
@@ -109,7 +110,7 @@ impl StreamTable {
         self.by_name.values().copied().collect()
     }
 
-    /// The streams in order of their numbers.
+    /// The streams in id order, starting after `after`.
     pub(super) fn by_id(&self, after: Option<StreamId>) -> impl Iterator<Item = (StreamId, u32)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.by_id.range((from, Bound::Unbounded));
@@ -148,11 +149,13 @@ impl StreamTable {
         self.by_name.insert(self.slots[key].name.clone(), key);
     }
 
+    /// Removes a name, whichever stream has it.
     pub(super) fn free_name(&mut self, name: &str) {
         self.by_name.remove(name);
     }
 
-    /// Releases a stream's name. In a cluster, another stream may already have taken it.
+    /// Releases a stream's name, if that stream still has it. In a cluster, another stream may
+    /// already have taken it.
     pub(super) fn forget_name(&mut self, context: &mut HostContext, key: u32) {
         let name = &self.slots[key].name;
         if self.by_name.get(name) == Some(&key) {

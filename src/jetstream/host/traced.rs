@@ -25,7 +25,8 @@ impl JetStreamAccount {
             }
             return None;
         };
-        // Otherwise every delivery to a consumer would request a trace from other servers again.
+        // Store the message with tracing disabled. Otherwise every delivery to a consumer would
+        // request a trace from other servers again.
         let headers = headers::with(message.headers, DESTINATION, DISABLED.as_bytes());
         let message = Publication {
             headers: &headers,
@@ -46,7 +47,8 @@ impl JetStreamAccount {
             host.view(key).touch();
             return Some(step);
         }
-        // The trace does not wait for the stream's files to be read.
+        // The stream is not open. Report the trace step now, without waiting for its files to be
+        // read.
         if !is_only {
             host.take(id, &message, clients);
         } else if host.streams[key].failure().is_none() {

@@ -1,5 +1,5 @@
-//! What a checkpoint says about a stream whose files have not been read. Lists and the monitor
-//! report the stream from it. *Control path.*
+//! The state of a stream whose files have not been read, taken from its checkpoint. List responses
+//! and the monitor use this state to describe the stream. *Control path.*
 
 use crate::api::{ConsumerInfo, Server, StreamState};
 use crate::catalog::Entry;
@@ -15,7 +15,9 @@ use trunkline_log::{Checkpoint, Fit, Log, Opening, StreamDirectory};
 pub(super) struct Unloaded {
     checkpoint: Checkpoint,
     consumers: usize,
+    /// Set if the stream loads at startup, to how well its checkpoint matches its files.
     loads_at_once: Option<Fit>,
+    /// How much of the stream is in the archive, once the archive has reported that.
     pub(super) archived: Cell<Option<Archived>>,
 }
 
@@ -71,7 +73,8 @@ impl Unloaded {
     ) -> Vec<ConsumerInfo> {
         let state = &self.checkpoint.state;
         let states = self.checkpoint.states();
-        // This stream has no messages, so no client-chosen key enters its hash tables.
+        // Build a temporary stream without messages. Its hash seed need not be secret, because no
+        // client-chosen key enters its hash tables.
         let seed = 0;
         let log = Log::in_memory(state.last + 1, seed);
         let Some(stream) = Stream::restored(Arc::clone(server), log, &states, seed, time) else {
@@ -81,7 +84,8 @@ impl Unloaded {
         let infos = names.filter_map(|name| {
             let mut info = stream.consumer_info_at(name, time)?;
             info.num_pending = UnloadedStream::left_for(name, state, &states)?;
-            // A pull request would have loaded the stream.
+            // A pull request would have loaded the stream, so no client has pulled since the server
+            // started. Shortly after startup, a batch worker may simply not have returned yet.
             let may_be_between_batches = !info.config.is_push()
                 && info.delivered.consumer_seq > 0
                 && time.now.since(Now::ZERO) < BATCH_INTERVAL_MAX;

@@ -1,5 +1,5 @@
-//! Tracks the usage of a host's streams against the limits of their account and the server. *Hot
-//! path.*
+//! Tracks the usage of a host's streams (those of one account on one shard) against the limits of
+//! their account and the server. *Hot path.*
 
 use super::cache::HostCache;
 use crate::capacity::{AccountCapacity, Allowance, Capacity, FairPool, Holding, Pool, Share};
@@ -39,7 +39,7 @@ struct Lease(u64);
 /// A host's usage of a memory pool that all accounts share.
 #[derive(Debug)]
 pub(super) struct SharedUse {
-    /// Reported to `share` once per slice.
+    /// The host's current usage. `settle` reports it to `share`, once per slice of work.
     bytes: u64,
     share: Share,
     /// The additional bytes allowed at the last report. Caching this means that most messages read
@@ -47,7 +47,8 @@ pub(super) struct SharedUse {
     allowance: u64,
 }
 
-/// Upper bound on what a message counts in addition to its content.
+/// Upper bound on the bytes that a stored message counts for, beyond its subject, headers and
+/// payload.
 const MESSAGE_BYTES: usize = 64;
 
 /// Granularity in which unwritten bytes are reported to the disk space tracker.
@@ -90,7 +91,7 @@ impl SharedUse {
     }
 
     /// The additional bytes that the host may use. Its own usage counts immediately. That of other
-    /// hosts may be one slice old, unless nothing is left.
+    /// hosts dates from the last `settle`, and is only reread when the cached allowance is used up.
     pub(super) fn allowance(&self) -> u64 {
         let unsettled = self.bytes.saturating_sub(self.share.bytes());
         match self.allowance.saturating_sub(unsettled) {
@@ -109,7 +110,7 @@ impl SharedUse {
         }
     }
 
-    /// Changes a stream's usage from `counted` to `now`.
+    /// Changes a stream's usage from `accounted` to `new_bytes`.
     fn recount(&mut self, counted: &mut u64, now: u64) {
         self.bytes = self.bytes - std::mem::replace(counted, now) + now;
     }
@@ -167,7 +168,8 @@ impl Usage {
         }
     }
 
-    /// The quota for `message`, or for messages that the stream generates itself if that is `None`.
+    /// The quota for `message`, or, if `message` is `None`, for messages that the stream generates
+    /// itself.
     pub(super) fn room(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
         let config = open.stream.config();
         let needed = message.map_or(0, |message| {
@@ -197,7 +199,8 @@ impl Usage {
         };
         let of_server = left_in(server_pool, &mut used.of_server, needed);
         let of_account = match used.is_limited {
-            // The message may commit a batch, whose space no other host must take in the meantime.
+            // The message may commit a batch, so lease space for the whole batch before another
+            // host can take it.
             true if message.is_some() => {
                 let needed = needed + open.counted.in_batches;
                 left_in(account_pool, &mut used.of_account, needed)
@@ -263,7 +266,7 @@ impl Usage {
             .recount(&mut counted.in_assets, stream.asset_bytes());
     }
 
-    /// Accounts for streams whose files are not open.
+    /// Changes the bytes counted for a stream whose files are not open, from `from` to `to`.
     pub(super) fn storage_changes(&mut self, from: u64, to: u64) {
         self.storage.bytes = self.storage.bytes - from + to;
     }
@@ -313,6 +316,7 @@ impl Usage {
         self.assets.bytes += counted.in_assets;
     }
 
+    /// The bytes stored in memory streams, and in file streams.
     pub(super) fn bytes(&self) -> [u64; 2] {
         [self.memory.bytes, self.storage.bytes]
     }

@@ -1,11 +1,11 @@
-//! Borrows one stream together with its host's shared state, for the duration of a call. *Hot
-//! path.*
+//! Borrows one stream together with the shared state of its host (the part that runs an account's
+//! streams on one shard), for the duration of a call. *Hot path.*
 //!
 //! A view cannot reach any other stream. The stream follows the life cycle of its [`StreamSlot`].
 //!
-//! Invariant: after a stream has done work, [`StreamView::count`] runs before its messages are
-//! sent. Its subscriptions therefore reflect its configuration and its consumers before any client
-//! learns of those.
+//! Invariant: after a stream has done work, [`StreamView::account_work`] runs before its messages
+//! are sent. Its subscriptions therefore reflect its configuration and its consumers before any
+//! client learns of a change to them.
 
 use super::context::HostContext;
 use super::slot::{State, StreamSlot};
@@ -29,8 +29,8 @@ impl StreamView<'_> {
         self.count();
     }
 
-    /// Records that the stream has accepted `count` publishes or acks, whose clients are waiting if
-    /// `reply` is not empty.
+    /// Records that the stream has accepted `count` publishes or acks, for the commit delay. They
+    /// only count if `reply` is not empty, which means that their clients are waiting.
     #[inline]
     pub(super) fn note_waiting(&mut self, reply: &[u8], count: usize) {
         let open = self.slot.as_open().filter(|_| !reply.is_empty());
@@ -82,6 +82,7 @@ impl StreamView<'_> {
         self.context.recount(self.slot);
     }
 
+    /// Runs one slice (a bounded amount) of an open stream's work, and sets its timer.
     pub(super) fn run(&mut self, clients: &mut dyn Interest) {
         let time = self.context.responder.time;
         let slot = &mut *self.slot;
@@ -99,8 +100,8 @@ impl StreamView<'_> {
         let open = slot.as_open_mut().expect("it has just been used");
         let was_ready = open.stream.is_ready();
         let has_more = open.run(&room, time, clients);
-        // The stream's feeds and service ran before it, and may have been waiting for it to become
-        // ready.
+        // The background work (mirror, sources and service) ran before the stream did, and may have
+        // been waiting for the stream to become ready.
         let frees_background =
             !was_ready && open.stream.is_ready() && open.stream.may_have_effects();
         if has_more || frees_background {

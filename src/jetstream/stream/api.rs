@@ -19,7 +19,7 @@ use crate::errors::{self, ApiError};
 use crate::json;
 
 impl Stream {
-    /// Handles a request. Its response may need further slices of [`Stream::run`].
+    /// Handles a request. The response may only be ready after further calls to [`Stream::run`].
     pub fn request(&mut self, request: &Request<'_>, time: Moment, interest: &mut dyn Interest) {
         self.core.time = time;
         let rule = request.call.rule();
@@ -65,7 +65,8 @@ impl Stream {
                 Kind::Backup => self.transfers().begin_backup(request),
                 Kind::MessageDelete => Delete::new(&self.core, request)
                     .map(|job| self.begin(Job::Delete(Box::new(job)))),
-                // The rest are consumer requests. The catalog handles all others.
+                // Only consumer requests remain, because the catalog handles all other kinds before
+                // they reach the stream.
                 _ => {
                     let mut requests = ConsumerRequests::new(&mut self.core, &mut self.watch);
                     requests.handle(request, interest).map(|job| {
@@ -139,13 +140,14 @@ impl Stream {
         self.core.consumer_count()
     }
 
-    /// Returns how many consumers count towards each tier below the stream's own, starting with R1.
+    /// Returns how many consumers count towards each tier (the account's limits for one replica
+    /// count) below the stream's own, starting with one replica.
     pub(crate) fn consumers_in_lower_tiers(&self) -> [u32; 4] {
         self.core.consumers_in_lower_tiers()
     }
 
-    /// Returns a consumer's info, as used in lists. It takes `time` because it is called outside
-    /// the stream's own turns.
+    /// Returns a consumer's info, as used in lists. It takes `time` because it is called while the
+    /// stream is not running, when the stream's own time may be stale.
     pub fn consumer_info_at(&self, name: &str, time: Moment) -> Option<ConsumerInfo> {
         self.core.consumer_info_at(name, time)
     }
@@ -180,7 +182,8 @@ impl Stream {
                 ),
                 None => Consumer::new(name, own.config, &parent, &self.core.log, time),
             };
-            // Count for one slice, which is enough for most consumers.
+            // Count the consumer's remaining messages for a single slice (a bounded amount of
+            // work), which is enough for most consumers.
             consumer.prepare(&self.core.log);
             let mut info = consumer.info(own.created, time);
             info.cluster = self.core.cluster.as_ref().map(|it| it.of_consumer(name));

@@ -1,24 +1,26 @@
 //! A stream's use of the disk: free space, and the data waiting to be written. *Hot path.*
 //!
 //! While the disk is full, anything that would use more space is rejected. Acks, purges, expiry and
-//! deletions continue: the disk has a reserve for their records, and they free space afterwards.
+//! deletions continue: the disk has a reserve for their records, and these operations then free
+//! space.
 
 use super::{Quota, Stream};
 use crate::config::{Compression, StreamConfig};
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_STORE_FAILED};
 use trunkline_log::{FileError, Storage};
 
-/// Once this many bytes are waiting, they are written even if no client waits for them.
+/// Once this many bytes are waiting, they are written as a commit batch (a group commit) even if no
+/// client waits for them.
 const COMMIT_BATCH_DUE_BYTES: u64 = 1 << 20;
 
 /// The lower threshold that applies when memory for the unwritten changes of all streams runs
-/// short. It is below the amount at which publishers are then paused.
+/// short. It is below the amount at which publishers are paused in that situation.
 const CROWDING_BYTES: u64 = 16 << 10;
 
 const UNWRITTEN: &str =
     "insufficient resources: the disk is full, and the request may still take effect";
 
-/// Returns the error for a request whose change cannot be written because of `obstacle`.
+/// Returns the error for a request whose change cannot be written because of `file_error`.
 pub(crate) fn error_of_unwritten(obstacle: FileError) -> ApiError {
     match obstacle {
         FileError::Full => ApiError {
@@ -36,8 +38,8 @@ impl Stream {
         self.core.is_disk_full()
     }
 
-    /// Returns the size of the messages that wait for the disk, either to be written or for a read
-    /// that must precede storing them.
+    /// Returns the size of the messages that wait for the disk, either to be written, or because a
+    /// read must complete before they can be stored.
     pub fn waiting_bytes(&self) -> u64 {
         self.core.log.waiting_bytes() + self.admission.backlog.bytes() as u64
     }
@@ -59,7 +61,8 @@ impl Stream {
         if self.core.replies.bytes() == 0 {
             return None;
         }
-        // A replica's replies wait for Raft logs, whose errors it cannot see.
+        // A replica's replies wait for Raft logs, whose write errors the stream cannot see. A full
+        // disk is taken as the error instead.
         let is_full = || self.core.log.is_replicated() && self.core.is_disk_full();
         self.core
             .log
@@ -67,15 +70,15 @@ impl Stream {
             .or_else(|| is_full().then_some(FileError::Full))
     }
 
-    /// Fails the requests that have waited too long because of `obstacle`. Their changes are kept,
-    /// and are written when possible.
+    /// Fails the requests that have waited too long because of `file_error`. Their changes are
+    /// kept, and are written when possible.
     #[cold]
     pub fn review_replies(&mut self, obstacle: FileError) {
         let error = error_of_unwritten(obstacle);
         self.core.replies.review(self.core.log.durable(), &error);
     }
 
-    /// Whether enough data is waiting to be written even if no client waits for it.
+    /// Whether so much data is waiting that it should be written even if no client waits for it.
     pub fn has_full_commit_batch(&self) -> bool {
         self.core.log.waiting_bytes() > COMMIT_BATCH_DUE_BYTES
     }
@@ -87,7 +90,8 @@ impl Stream {
         disk.waiting() > disk.waiting_max() / 8 && self.core.log.waiting_bytes() > CROWDING_BYTES
     }
 
-    /// Tells the log how large it can grow.
+    /// Tells the log how large it can grow, so that it can size its segments. Also passes on the
+    /// free disk space and the compression setting.
     pub fn fit_segments(&mut self, room: &Quota) {
         if self.core.log.storage() == Storage::Memory {
             return;

@@ -1,5 +1,8 @@
-//! The effects that a host executes for a stream's feeds, backups and service: managing their
-//! subscriptions, and sending messages with a reply subject. *Hot path* of such streams.
+//! The I/O that a stream asks its host (the code that runs it on a shard) to perform: managing
+//! subscriptions, and sending messages with a reply subject. *Hot path* of streams that use these
+//! effects.
+//! They come from backups, from the stream's service (such as the MQTT session store), and from
+//! feeds. A feed copies messages from one origin: the upstream of a mirror or source.
 
 use super::service::ServiceSubscription;
 use std::fmt::Debug;
@@ -10,7 +13,7 @@ pub enum StreamSubscription {
     /// A feed's deliveries. `FeedAnswers` receives the responses to its requests.
     Feed(FeedId),
     FeedAnswers(FeedId),
-    /// Notifies a mirror that serves direct gets of a new origin with consistent reads.
+    /// Tells a mirror that serves direct gets when a new origin has consistent reads enabled.
     ConsistentOrigin,
     /// The acks for the backup with this number.
     Backup(u8),
@@ -28,7 +31,7 @@ pub enum StreamEffect {
     Send(OutboundMessage),
     /// Makes a mirror serve the direct gets for the named stream.
     AnswerFor(Option<String>),
-    /// A warning for the server's log: a sentence without its subject, which is the stream.
+    /// A warning for the server's log: the rest of a sentence that starts with the stream's name.
     Warn(String),
     /// Like `Warn`, for an informational line.
     Inform(String),
@@ -45,7 +48,8 @@ pub struct OutboundMessage {
     pub reply: String,
     pub headers: String,
     pub payload: Vec<u8>,
-    /// Whether the server composed the subject, so that the message is allowed to reach JetStream.
+    /// Whether the server composed the subject, in which case the message may reach the JetStream
+    /// API.
     pub is_for_origin: bool,
 }
 

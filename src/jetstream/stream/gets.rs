@@ -1,13 +1,14 @@
-//! The fast path for the most common direct get: the last message of a subject that is given in the
-//! request's own subject. This is how clients read a key from a bucket. *Hot path.*
+//! The fast path for the most common direct get: a request for a subject's last message, where that
+//! subject is appended to the API subject. This is how clients read a key from a bucket. *Hot
+//! path.*
 //!
-//! Such a get is *plain*. It needs neither a parsed request nor a filter, and only becomes a job if
-//! it must wait.
+//! Such a get is *plain*. It needs neither a parsed request nor a filter, and only becomes a queued
+//! job if it must wait.
 //!
 //! Without this, `kv-get --window 64` uses 2.5 times the CPU time.
 //!
 //! Invariant: clients cannot distinguish a batch from the same gets going through
-//! [`Stream::request`] one by one.
+//! [`Stream::handle_request`] one by one.
 
 use super::jobs::Job;
 use super::readers::{DirectGet, Reader};
@@ -23,8 +24,8 @@ pub(crate) const GET_WEIGHT: u64 = 128;
 const GET_BYTES: u64 = 64;
 
 impl Stream {
-    /// Serves `first` and as many following direct gets as are plain, for one slice. Returns how
-    /// many it took from `rest`, or `None` if it did not even take `first`.
+    /// Serves `first` and the plain gets that follow it, until the slice (the work budget of this
+    /// call) ends. Returns how many it took from `rest`, or `None` if it did not even take `first`.
     #[inline]
     pub fn get_batch<'m>(
         &mut self,
@@ -70,8 +71,8 @@ impl Stream {
     }
 
     /// Estimates the bytes that must be read for the waiting requests. Clients that send a burst of
-    /// gets are paused on this basis, as publishers are for writes, long before their gets would be
-    /// rejected.
+    /// gets are paused based on this estimate, long before their gets would be rejected. Publishers
+    /// are paused for queued writes in the same way.
     #[inline]
     pub fn awaited_read_bytes(&self) -> u64 {
         read_bytes_of_gets(self.jobs.len())

@@ -42,7 +42,7 @@ const NAMES: [&[u8]; 14] = [
     b"Nats-Batch-Id",
 ];
 
-/// The header that the server itself adds to messages for a service.
+/// The header that the server itself adds to messages that cross a service import.
 const OWN: &[u8] = b"Nats-Request-Info";
 
 const REQUIRED_LEVEL: &[u8] = b"Nats-Required-Api-Level";
@@ -113,8 +113,9 @@ impl<'a> PublishHeaders<'a> {
     }
 }
 
-/// Returns the message ID if `block` requests nothing else from the named stream, and can be stored
-/// unchanged. The ID is empty if the message has none.
+/// Returns the message ID if the headers are plain: they can be stored unchanged, and the only
+/// known ones are `Nats-Msg-Id` and a `Nats-Expected-Stream` that equals `stream`. The ID is empty
+/// if the message has none.
 #[inline]
 pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]> {
     let mut rest = block.strip_prefix(b"NATS/1.0\r\n")?;
@@ -142,8 +143,7 @@ fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     Some(without_blanks(line.strip_prefix(name)?.strip_prefix(b":")?))
 }
 
-/// Returns the headers as they are stored: without a status, and without the header that the server
-/// added for services.
+/// Returns the headers as they are stored: without a status, and without `Nats-Request-Info`.
 #[inline]
 pub(super) fn stored<'a>(block: &'a [u8], publish_headers: &PublishHeaders<'_>) -> Cow<'a, [u8]> {
     let has_status = block.starts_with(VERSION) && block.get(VERSION.len()) != Some(&b'\r');
@@ -164,7 +164,7 @@ pub(super) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Replaces `out` with the headers for a mirrored or sourced message. The publisher's
-/// `Nats-Expected-` and `Nats-Batch-` headers are dropped. `source` writes the value of
+/// `Nats-Expected-` and `Nats-Batch-` headers are dropped. `write_source` writes the value of
 /// `Nats-Stream-Source`.
 #[inline]
 pub(super) fn copy_for_origin(
@@ -235,6 +235,7 @@ fn without(block: &[u8], name: &[u8]) -> Vec<u8> {
     let mut kept = Vec::with_capacity(block.len());
     kept.extend_from_slice(VERSION);
     kept.extend_from_slice(b"\r\n");
+    // An empty block is the version line plus the blank line that ends it.
     let empty = kept.len() + 2;
     for line in lines(block).skip(1).filter(|line| !is_named(line, name)) {
         kept.extend_from_slice(line);

@@ -1,4 +1,5 @@
-//! The host's interface to a stream's history. *Control path.*
+//! The interface to a stream's history (its record of changes and removals) for the host, which
+//! runs the stream on a shard. *Control path.*
 
 use super::Stream;
 use crate::consumer::Moment;

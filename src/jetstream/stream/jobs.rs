@@ -1,5 +1,6 @@
-//! Jobs: work that may take several slices and span commit batches, such as requests and bulk
-//! changes. Each job gets only the parts of the stream that it needs.
+//! Jobs: work that may take several slices (bounded amounts of work) and span commit batches (group
+//! commits), such as requests and bulk changes. Each job gets only the parts of the stream that it
+//! needs.
 
 use super::consumer_api::ConsumerJob;
 use super::core::{Core, Purge};
@@ -34,7 +35,8 @@ pub(super) enum Job {
     Recover(Recovery),
 }
 
-/// A stream's unfinished jobs, except for the atomic ones, which are in its core.
+/// A stream's unfinished jobs, except for the atomic ones. Those must commit together with their
+/// cause, and are in `Core`.
 #[derive(Debug, Default)]
 pub(super) struct Jobs {
     /// Responses with long lists. Only the first one runs.
@@ -86,6 +88,7 @@ impl Jobs {
             match job {
                 Job::Purge(job) => job.give_up(core),
                 Job::Delete(job) => job.give_up(core),
+                // `false`: a read changes nothing, so its client can simply retry.
                 Job::Get(job) => core.give_up(&job.to, job.answer, false),
                 Job::DirectGet(job) => core.inform(&job.to, NO_RESPONDERS, b""),
                 Job::Digest(job) => core.give_up(&job.to, FILL_RESPONSE_TYPE, false),
@@ -121,8 +124,8 @@ impl Stream {
     }
 
     /// Whether a change is in progress that a crash must not leave half done. The log must not
-    /// start a commit batch in the meantime. A change whose reads fail blocks nothing, because its
-    /// remainder is saved in the same batch.
+    /// start a commit batch in the meantime. If a change is stuck because its disk reads fail, it
+    /// does not count: its remaining work is saved in the same commit batch.
     pub fn has_change_in_progress(&self) -> bool {
         self.core.has_change_in_progress()
     }
@@ -177,7 +180,8 @@ impl Stream {
             has_ended |= own == Rest::Idle;
             rest = rest.or(own);
         }
-        // If all the jobs that ran are waiting for reads, the others run when one of those reads
+        // After a job has finished, ask for another slice if other jobs have not run yet. If all
+        // the jobs that ran are waiting for reads, the others run when one of those reads
         // completes.
         if has_ended && !self.jobs.others.is_empty() && (unseen > 0 || rest == Rest::Idle) {
             Rest::More

@@ -15,7 +15,8 @@ pub struct Publication<'a> {
 }
 
 impl<'a> Publication<'a> {
-    /// Returns the message with `subject`, the result of a transform, if that is present and valid.
+    /// Returns the message with its subject replaced by `subject`, the result of a subject
+    /// transform. If `subject` is `None` or invalid, the message is unchanged.
     #[inline]
     pub(super) fn stored_as(&self, subject: Option<&'a [u8]>) -> Publication<'a> {
         Publication {
@@ -25,8 +26,8 @@ impl<'a> Publication<'a> {
     }
 }
 
-/// The messages that follow a first one for the same subscription. Each message that is yielded
-/// counts as consumed.
+/// The rest of a batch of consecutive messages for one subscription. The first message is passed
+/// separately. Each message that is yielded counts as consumed.
 pub trait MessageBatch<'a>: Iterator<Item = Publication<'a>> {
     /// Peeks at some of the upcoming messages, for prefetching, without consuming them.
     #[inline]
@@ -58,8 +59,8 @@ pub struct Outgoing<'a> {
     /// Empty if there are no headers.
     pub headers: &'a [u8],
     pub payload: &'a [u8],
-    /// Whether the stream's service sent the message, which may then go to the private subjects of
-    /// services.
+    /// Whether the message comes from the stream's service (such as the MQTT session store). Such a
+    /// message may be sent to the private subjects of services.
     pub is_of_service: bool,
 }
 

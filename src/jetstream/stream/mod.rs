@@ -1,14 +1,15 @@
 //! A stream: handles publishes, and requests about messages. *Hot path.*
 //!
 //! It is sans-IO: messages, requests and the time are passed in as values, and responses to clients
-//! are returned as [`Answers`]. The rules, their order and all texts match nats-server's
+//! are returned as [`ResponseQueue`]. The rules, their order and all texts match nats-server's
 //! (`stream.go`).
 //!
 //! How to use a [`Stream`]
 //! - [`Intake::publish`] checks a message and stores it.
-//! - [`Stream::request`] handles a request. Its response may need several slices.
+//! - [`Stream::handle_request`] handles a request. Its response may need several slices (bounded
+//!   amounts of work).
 //! - [`Stream::run`] does one slice of all remaining work. Call it after either of the above, again
-//!   while it returns [`Rest::More`], and at [`Stream::next_time`].
+//!   while it returns [`SliceStatus::MoreWork`], and at [`Stream::next_deadline`].
 //! - [`Stream::drain`] passes everything that may be sent to an [`Outlet`].
 //!
 //! Its components, from the lowest layer up. None of them depends on [`Stream`].
@@ -28,11 +29,12 @@
 //! | [`service`], `offline` | the interface for other crates; a stream that is not running |
 //!
 //! [`Stream`] owns the components. The work that spans them is in `api`, `gets`, `jobs`, `update`,
-//! `outgoing`, `history`, `disk`, `replica`, `unanswered`, `restart`, `tapping` and `transfers`.
+//! `outgoing`, `history`, `disk`, `replica`, `pending_responses`, `restart`, `tapping` and
+//! `transfers`.
 //!
 //! Invariants
-//! - No response is sent before the log is durable up to the state that it reports. Only while the
-//!   disk accepts no writes do rejections and reports reflect the state in memory.
+//! - No response is sent before the log is durable up to the state that it reports. The exception
+//!   is a disk that accepts no writes: rejections and reports then reflect the state in memory.
 //! - Each call does a bounded amount of work. Bulk removals continue in later slices.
 
 mod admission;
@@ -125,7 +127,7 @@ pub use sourcing::Feeds;
 pub use trunkline_log::Rest;
 pub use unanswered::{Unanswered, answer_to_lost_publish};
 
-/// One stream, running on the shard of its host.
+/// One stream. It is run by its host, the part of an account's JetStream on one shard.
 #[derive(Debug)]
 pub struct Stream {
     core: Core,
@@ -241,8 +243,9 @@ impl Stream {
     }
 
     /// Sets the limits of the stream's account and of the server. Until then, the account is
-    /// unlimited. Returns whether the stream must run to apply them, as services, mirrors and their
-    /// origins must.
+    /// unlimited. Returns whether [`Stream::run`] must be called to apply them. That is the case if
+    /// consumers must recheck their owners, if the stream has a service, or if its consistent reads
+    /// setting has changed.
     pub fn set_limits(&mut self, limits: AccountLimits, server: Arc<Server>) -> bool {
         let was_consistent = self.core.has_consistent_reads;
         self.core.account = limits;
@@ -289,7 +292,7 @@ impl Stream {
         &self.core.consumers
     }
 
-    /// Calls `tell` with a consumer, to pass it a request, an ack or a change of interest. Returns
+    /// Calls `call` with a consumer, to pass it a request, an ack or a change of interest. Returns
     /// whether the consumer exists.
     #[inline]
     pub fn with_consumer(
@@ -395,11 +398,12 @@ impl Stream {
         self.admission.expire_old(&self.core.config, self.core.time);
         let changes = self.core.run_atomic_jobs();
         if !self.core.is_ready() {
-            // It is not yet known which messages never expire, and when others are due.
+            // Recovery is still running, so it is not yet known which messages never expire, or
+            // when the others are due.
             return changes.or(self.run_jobs());
         }
         if !self.core.is_active() {
-            // A new leader reads the schedules again.
+            // An inactive stream keeps no schedules. It reads them again when it becomes leader.
             self.core.timers.schedules = Schedules::default();
             return changes.or(self.run_jobs());
         }
@@ -419,6 +423,7 @@ impl Stream {
         if trimmed != Rest::More {
             rest = rest.or(self.run_jobs());
         }
+        // The work above may have queued new atomic jobs.
         if changes == Rest::Idle && !self.core.atomic.is_empty() {
             Rest::More
         } else {

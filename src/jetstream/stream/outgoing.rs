@@ -1,4 +1,5 @@
-//! The messages, events and effects that a stream outputs to its host. *Hot path.*
+//! A stream's outputs to its host, which runs it on a shard: messages for clients, events to
+//! report, and effects (I/O for the host to perform). *Hot path.*
 
 use super::messages::Outgoing;
 use super::{Outlet, Stream, StreamEffect};
@@ -9,8 +10,8 @@ use trunkline_log::Losses;
 
 impl Stream {
     /// Sends all messages that are ready: first the responses, then the consumers' outputs. Call
-    /// this before the stream changes again. Returns whether the stream must run, because a
-    /// consumer was notified that a delivery reached no client.
+    /// this before the stream changes again. Returns `true` if a delivery reached no client. Its
+    /// consumer has then been notified, and the caller must call [`Stream::run`].
     #[inline]
     pub fn drain(&mut self, outlet: &mut impl Outlet) -> bool {
         self.core.drain_history(outlet);
@@ -30,6 +31,8 @@ impl Stream {
                 outlet.count(failure);
             }
         }
+        // `reply` is the reply subject of the outgoing message. Only messages from a service have
+        // one.
         while let Some((answer, reply, is_of_service)) =
             replies.next_queue(durable).pop_with_reply(durable)
         {
@@ -41,7 +44,8 @@ impl Stream {
         }
     }
 
-    /// Returns whether a consumer was notified that a delivery reached no client.
+    /// Sends the consumers' outputs. Returns `true` if a delivery reached no client, and its
+    /// consumer was notified.
     #[inline]
     fn drain_consumers(&mut self, outlet: &mut impl Outlet) -> bool {
         let mut must_run = false;
@@ -59,7 +63,7 @@ impl Stream {
     }
 
     /// Does the work that was waiting for deliveries to be sent. Call this after [`Stream::drain`].
-    /// Returns whether there was any, in which case the stream must run.
+    /// Returns whether there was any, in which case the caller must call [`Stream::run`].
     pub fn catch_up(&mut self) -> bool {
         let Some((delivered, was_behind)) = self.core.consumers.outputs.catch_up() else {
             return false;
@@ -79,7 +83,7 @@ impl Stream {
         self.admission.shrink();
     }
 
-    /// Takes the newly listed losses.
+    /// Takes the newly recorded losses.
     #[inline]
     pub fn take_new_losses(&mut self) -> Option<Box<Losses>> {
         self.core.untold_losses.take()

@@ -12,10 +12,10 @@ pub trait Outlet {
     /// Sends a message. Returns whether any subscription received it.
     fn send(&mut self, message: &Outgoing<'_>) -> bool;
 
-    /// Counts work that was rejected, dropped or given up.
+    /// Counts work that was rejected, dropped or abandoned.
     fn count(&mut self, failure: Failure);
 
-    /// Adds an event to the history.
+    /// Adds an event to the stream's history of changes and removals.
     fn record(&mut self, event: Event);
 }
 
@@ -25,7 +25,7 @@ impl<F: FnMut(&Outgoing<'_>) -> bool> Outlet for F {
         self(message)
     }
 
-    /// A closure only receives messages.
+    /// A closure only receives messages, so failures and events are dropped.
     fn count(&mut self, _failure: Failure) {}
 
     fn record(&mut self, _event: Event) {}

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!             take_over              wind_down
-//! Following ------------> Leading ------------> Leaving
+//! Following ------------> Leading ------------> SteppingDown
 //!     ^                      |                     |
 //!     +------- resign -------+------- resign ------+
 //! ```
@@ -69,8 +69,8 @@ impl Stream {
         self.core.role
     }
 
-    /// Returns the revision of the cluster's catalog that the configuration corresponds to, or 0 if
-    /// the stream has never been in a cluster.
+    /// Returns the revision of the cluster's catalog (its list of streams) that the configuration
+    /// corresponds to, or 0 if the stream has never been in a cluster.
     pub fn revision(&self) -> u64 {
         self.core.revision
     }
@@ -171,7 +171,8 @@ impl Stream {
         self.core.open_ledger(states.get(LOST_WORK), time.wall);
         self.core
             .review_losses(states.get(LOSS_STATE).map(|it| &it.value[..]));
-        // Only the last remaining replica becomes leader with such corruption.
+        // Normally there are none: a replica with corrupt states only becomes leader if it is the
+        // last one left.
         let doubts = self.core.log.damage().map(|it| it.doubts.clone());
         self.definitions()
             .restore_consumers(&states, &doubts.unwrap_or_default());
@@ -182,13 +183,14 @@ impl Stream {
         self.resume_leading();
     }
 
-    /// Recovers the state that a log filled as a follower does not provide, and applies the limits.
+    /// Starts recovering what a follower does not track (schedules and consumer backlogs), and
+    /// applies the limits.
     pub(super) fn resume_leading(&mut self) {
         self.ageing.restart(&mut self.core);
         let recovery = Recovery::of_takeover(&mut self.core, &mut self.admission);
         self.jobs.push(&mut self.core, Job::Recover(recovery));
         self.core.is_recovering = true;
-        // The previous leader may have left this half done.
+        // The previous leader may not have finished enforcing the per-subject limit.
         if self.core.config.max_msgs_per_subject > 0 {
             self.jobs
                 .push(&mut self.core, Job::TrimSubjects(TrimSubjects::default()));
@@ -268,8 +270,8 @@ impl Stream {
         self.admission.ids = ids;
         self.activity = activity;
         if !self.core.log.contains(next.saturating_sub(1)) {
-            // `last_id` belongs to the last remaining message, which is not the last one that was
-            // stored.
+            // The last stored message has been removed, so `last_id` was recovered from an older
+            // message and is wrong.
             self.admission.last_id.clear();
         }
     }

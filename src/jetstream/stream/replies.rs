@@ -1,9 +1,9 @@
 //! Queues a stream's replies to publishes and requests. *Hot path.*
 //!
 //! Invariant: replies are sent in order, each once the log is durable up to the state that it
-//! reports. Only replies that report nothing that could be lost overtake the others. While the disk
-//! accepts no writes, an API response is replaced by an error after a few seconds. Acks are never
-//! replaced, because clients treat any response as a confirmation.
+//! reports. A reply may overtake the others only if nothing that it reports could be lost. While
+//! the disk accepts no writes, an API response is replaced by an error after a few seconds. Acks
+//! are never replaced, because clients treat any response as a confirmation.
 
 use crate::answers::{AckWriter, Answer, Answers, Held, Topic};
 use crate::errors::{ApiError, STREAM_GENERAL};
@@ -40,8 +40,8 @@ pub(super) fn confirms_request(payload: &[u8]) -> bool {
 /// The number of calls to [`Replies::review`] after which an API response times out.
 pub(crate) const REVIEWS_MAX: u8 = 3;
 
-/// The error for a change that is not committed, but still may be. Its code is not 503, because
-/// clients automatically retry on that.
+/// The error for a change that is not committed, but may still be committed later. Its code is not
+/// 503, because clients automatically retry on that.
 pub(crate) fn outcome_unknown() -> ApiError {
     STREAM_GENERAL.with(
         "outcome unknown: the stream has lost its leader or its majority, and the request may \
@@ -60,8 +60,8 @@ pub(crate) fn error_in_place_of(payload: &[u8], error: &ApiError) -> Vec<u8> {
 }
 
 impl Replies {
-    /// Queues a response that depends on all changes so far. A request that finds its change
-    /// already made depends on the earlier request, so it waits too.
+    /// Queues a response that depends on all changes so far. This includes a request that changes
+    /// nothing because an earlier request made the same change, which may not be durable yet.
     pub(super) fn answer(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
         self.hold_back(
             log,
@@ -84,8 +84,8 @@ impl Replies {
         }
     }
 
-    /// Handles a disk that has accepted no writes for a while. Of the API responses that have timed
-    /// out, reports are sent, and the others are replaced by `error`.
+    /// Handles a disk that has accepted no writes for a while. Timed-out API responses that are
+    /// merely informational are sent anyway. The others are replaced by `error`.
     pub(super) fn review(&mut self, durable: Position, error: &ApiError) {
         let early = &mut self.early;
         let failed = &mut self.failures;
@@ -101,8 +101,8 @@ impl Replies {
         });
     }
 
-    /// Like `answer`, for a rejection or a report, which guarantees nothing. It does not wait for a
-    /// failed disk, so that clients learn of the error and can still inspect the stream.
+    /// Like `respond`, for a rejection or a report, which guarantees nothing. It does not wait for
+    /// a failed disk, so that clients learn of the error and can still inspect the stream.
     pub(super) fn inform(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
         let answer = Answer {
             to,
@@ -150,7 +150,8 @@ impl Replies {
         self.ordered.take_out(durable, is_over);
     }
 
-    /// Queues a message from the stream's service, optionally with a reply subject.
+    /// Queues a message from the stream's service (such as the MQTT session store), optionally with
+    /// a reply subject.
     pub(super) fn publish(&mut self, log: &Log, [to, reply, headers, payload]: [&[u8]; 4]) {
         self.answer(log, to, headers, payload);
         if !to.is_empty() {
@@ -192,7 +193,8 @@ impl Replies {
     }
 
     /// Whether a copy of this message would have to wait for the disk behind too many other copies.
-    /// Each completed write resets the limit.
+    /// The count of copied bytes restarts each time the log becomes durable up to
+    /// `copies_wait_for`.
     pub(super) fn is_copy_limit_reached(&mut self, log: &Log, sequence: Sequence) -> bool {
         let durable = log.durable();
         if self.copies_wait_for <= durable {

@@ -24,8 +24,9 @@ pub struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Returns the error for a request to a stream that does not exist. nats-server rejects most
-    /// invalid requests before it looks up the stream, though fewer in a cluster.
+    /// Returns the error for a request to a stream that does not exist. nats-server validates most
+    /// requests before it looks up the stream, so a validation error takes precedence. In a
+    /// cluster, it does so for fewer kinds of request.
     pub fn without_stream(&self, server: &Server, is_in_cluster: bool) -> ApiError {
         let checked = match self.call.kind {
             Kind::ConsumerCreate | Kind::DurableCreate => {
@@ -64,7 +65,8 @@ impl Request<'_> {
         }
     }
 
-    /// Whether a consumer info request asks for the Trunkline status, which is its only option.
+    /// Whether a consumer info request asks for the Trunkline status, which is the only option of
+    /// such a request.
     pub(super) fn wants_status(&self) -> Result<bool, ApiError> {
         let mut wanted = StatusRequest::default();
         if !json::is_empty(self.body) {
@@ -146,6 +148,7 @@ impl Request<'_> {
 fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), ApiError> {
     let call = &request.call;
     let rest = std::str::from_utf8(call.rest).unwrap_or_default();
+    // The rest of the subject is `NAME.FILTER`, `NAME` or empty.
     let (name, filter) = rest.split_once('.').unwrap_or((rest, ""));
     let config = &mut wanted.config;
     let is_durable = call.kind == Kind::DurableCreate;
@@ -189,7 +192,8 @@ pub(super) fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
     }
 }
 
-/// Builds the error response for a request that a stream or the catalog rejects.
+/// Builds the error response for a request that a stream or the catalog (the account's list of
+/// streams) rejects.
 pub fn refusal(call: &Call<'_>, error: ApiError) -> Vec<u8> {
     match call.kind {
         Kind::StreamInfo => api::answer(call.answer, Err::<api::Info, _>(error)),
@@ -224,7 +228,7 @@ pub(super) fn direct_request(request: &Request<'_>) -> Result<MessageRequest, &'
     let read = json::read(request.body, UnknownFields::Ignore);
     let mut wanted: MessageRequest = read.map_err(|_| "408 Malformed Request")?;
     if is_last {
-        // The subject selects the message, so the body must not.
+        // The subject selects the message, so the body may only set `no_headers` and `max_bytes`.
         let options = MessageRequest {
             no_headers: wanted.no_headers,
             max_bytes: wanted.max_bytes,

@@ -1,4 +1,5 @@
-//! Restores a stream after a restart, and writes the states needed for that. *Control path.*
+//! Restores a stream after a restart, and writes the states (named values in its log) needed for
+//! that. *Control path.*
 
 use super::jobs::Job;
 use super::recovery::{Recovery, write_memo};
@@ -63,8 +64,8 @@ impl Stream {
         let recovery = Recovery::new(&mut stream.core, &mut stream.admission);
         stream.jobs.push(&mut stream.core, Job::Recover(recovery));
         stream.core.is_recovering = true;
-        // The server may have stopped while it was applying this limit. Skip it after corruption,
-        // which may have resurrected messages that must not displace others.
+        // The server may have stopped while it was enforcing the per-subject limit. Skip this after
+        // corruption, which may have resurrected messages that must not displace others.
         if is_leading
             && stream.core.config.max_msgs_per_subject > 0
             && stream.core.log.damage().is_none()
@@ -81,8 +82,8 @@ impl Stream {
         self.core.is_ready()
     }
 
-    /// Describes what keeps the stream unhealthy until a user acts, as a sentence without its
-    /// subject.
+    /// Describes the damage that keeps the stream unhealthy until a user acts. The text is the rest
+    /// of a sentence that starts with the stream's name.
     pub fn open_damage(&self) -> Option<String> {
         if self.core.damage.is_unconfirmed {
             let text = "may have lost a change of its configuration or of its consumers to damage: \
@@ -95,19 +96,20 @@ impl Stream {
         ))
     }
 
-    /// Lists the corrupt messages that no replica can restore. Returns whether the log changed.
-    /// Leader only.
+    /// Records as lost the corrupt messages that no replica can restore. Returns whether the log
+    /// changed. Leader only.
     pub fn list_damage(&mut self) -> bool {
         self.core.list_damage()
     }
 
-    /// Lists the loss from a forked replica, whose last message has the sequence `last` and the
+    /// Records the loss from a forked replica, whose last message has the sequence `last` and the
     /// timestamp `time`. Returns whether nothing is left to do. Leader only.
     pub fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
         self.core.list_fork(last, time)
     }
 
-    /// Sets the voters that can disprove the possible loss starting at `first`, if there is one.
+    /// If a possible loss starts at `first`, sets its witnesses: the absent voters whose logs can
+    /// disprove it.
     pub fn set_witnesses(&mut self, first: Sequence, witnesses: Witnesses) {
         self.core.set_witnesses(first, witnesses);
     }
@@ -116,20 +118,21 @@ impl Stream {
         self.core.log.states().contains_key(work::WITNESSES)
     }
 
-    /// Handles a witness's testimony, and withdraws the possible loss after the last one. Leader
-    /// only.
+    /// Handles an absent voter's report of where its log ends. The possible loss is withdrawn once
+    /// all such voters have reported. Leader only.
     pub fn handle_testimony(&mut self, testimony: &Testimony) {
         self.core.handle_testimony(testimony);
     }
 
-    /// Lists the messages of the entries that a founder's Raft log has lost to corruption.
+    /// Records `ranges` as lost. These messages were in corrupt entries of the Raft log of the
+    /// replica that founds the group.
     pub fn list_lost_entries(&mut self, ranges: &[(Sequence, Sequence)], time: Moment) {
         self.core.time = time;
         let ranges = ranges.iter().map(|(first, last)| *first..=*last);
         self.core.add_losses(LossCause::Damage, ranges.collect());
     }
 
-    /// Lists the loss of the only replica's files, which may have held any number of messages
+    /// Records the loss of the only replica's files, which may have held any number of messages
     /// beyond `floor`.
     pub fn list_lost_files(&mut self, floor: Sequence, time: Moment) {
         self.core.time = time;
@@ -170,9 +173,9 @@ impl Stream {
         self.log_mut().take_orders(orders);
     }
 
-    /// Rewrites a state if the log wants to discard its earlier records. A state without an owner
-    /// is removed, because it would pin all later files on disk. Returns whether there was such a
-    /// state.
+    /// Rewrites a state if the log wants to discard its earlier records. A state that no component
+    /// uses any more is removed, because it would pin all later files on disk. Returns whether
+    /// there was such a state.
     pub fn renew_outdated_state(&mut self) -> bool {
         if let Some(name) = self.core.log.take_overgrown_state() {
             // A follower gets the new value from its leader.
@@ -193,7 +196,8 @@ impl Stream {
             return true;
         }
         if self.core.damage.needs_user() && *name != *STREAM {
-            // The file that shows the corruption may be deleted next.
+            // Save the damage record with the configuration first, because the corrupt file that
+            // reveals the damage may be deleted next.
             self.save(STREAM);
         }
         if !self.save(&name) && !self.core.save_remains(&name) {

@@ -1,7 +1,8 @@
-//! How the archive reads a stream, through the tap on its log. *Control path.*
+//! How the archive (the continuous copy in an object store) reads a stream. It does so through a
+//! tap, which tracks the changes to the stream's log. *Control path.*
 //!
-//! Invariant: at a cut, the log has the progress of all consumers and sources, and no bulk change
-//! is half done.
+//! Invariant: at a cut (a point to which the archive can restore the stream), the log has the
+//! progress of all consumers and sources, and no bulk change is half done.
 
 use super::Stream;
 use super::saved::{STREAM, config_of};
@@ -20,7 +21,7 @@ impl Stream {
         }
     }
 
-    /// Handles a request from the archive. `time` is the wall-clock time.
+    /// Handles a request from the archive. `wall_ns` is the wall-clock time.
     ///
     /// # Errors
     /// Fails if the request cannot be answered now.
@@ -46,8 +47,8 @@ impl Stream {
         self.core.log.answer_tap(request, time)
     }
 
-    /// Answers for a memory stream. Its log need not keep any states, so the stream serializes them
-    /// itself.
+    /// Handles the request for a memory stream. Its log need not keep any states, so the stream
+    /// serializes them itself.
     fn answer_with_definitions(
         &mut self,
         request: TapRequest,
@@ -74,6 +75,7 @@ impl Stream {
     }
 }
 
+/// Whether the state with this name holds the configuration of the stream or of a consumer.
 fn is_definition(state: &[u8]) -> bool {
     state.ends_with(b".")
 }

@@ -1,4 +1,5 @@
-//! Drives a stream's backups, its restore and its fill session. *Off the hot path.*
+//! Drives a stream's transfers: its backups, its restore, and its fill session (in which a live
+//! migration copies messages into it). *Off the hot path.*
 
 use super::backup::{FillTarget, RestoreProgress};
 use super::follower::Follower;
@@ -14,8 +15,8 @@ impl Stream {
         self.backups.is_some()
     }
 
-    /// Does one slice of the transfers' work. `is_serving` means that the stream is visible to
-    /// clients, or would be if it were complete.
+    /// Does one slice (a bounded amount) of the transfers' work. `is_serving` means that the stream
+    /// is visible to clients, or would be if it were complete.
     pub fn run_transfers(
         &mut self,
         quota: &Quota,

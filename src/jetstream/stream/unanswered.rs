@@ -4,8 +4,8 @@
 //! Invariants
 //! - A change that may still be committed is never reported as failed. Its outcome is reported as
 //!   unknown.
-//! - An ack to a consumer gets either its confirmation or "no responders". Clients treat anything
-//!   else as a confirmation, and repeating an ack is harmless.
+//! - A client that acks a delivery gets either its confirmation or "no responders". Clients treat
+//!   anything else as a confirmation, and repeating an ack is harmless.
 //! - Service messages and republished messages are dropped when leadership is lost, because they
 //!   would arrive after those of the next leader.
 
@@ -39,8 +39,8 @@ struct Errors {
     last_reader: Vec<u8>,
 }
 
-/// Returns the error ack from a server that forwarded a publish to a leader which has since been
-/// lost. That server does not know the stream's name.
+/// Returns the error ack for a publish that was forwarded to a leader which has since been lost.
+/// The forwarding server sends it, and does not know the stream's name.
 pub fn answer_to_lost_publish() -> Vec<u8> {
     Errors::new("").of_publish
 }
@@ -72,6 +72,7 @@ impl Errors {
                 };
                 say(b"", &error_in_place_of(payload, &error));
             }
+            // Any other JSON payload is a publish ack.
             Topic::Reply if payload.starts_with(b"{") => say(b"", &self.of_publish),
             Topic::Confirmation => say(NO_RESPONDERS, b""),
             Topic::Reply | Topic::Copy if self.last_reader == to => {}
@@ -136,7 +137,8 @@ impl Stream {
     pub fn take_unanswered(&mut self) -> (Unanswered, Vec<ReplySubject>) {
         let core = &mut self.core;
         let errors = Errors::new(&core.config.name);
-        // No entry will reach this position, so everything that waits for it gets an error.
+        // This moves the end of the log to a position that no entry will reach, so every response
+        // queued below gets an error.
         core.log.confirm_lead();
         self.jobs.give_up(core);
         while let Some(queued) = self.admission.backlog.pop() {
@@ -167,6 +169,7 @@ impl Stream {
             return self.jobs.give_up(&mut self.core);
         }
         let (mut answers, _) = self.take_unanswered();
+        // `true`: replace the uncommitted responses with errors.
         answers.release(true, usize::MAX, &mut say);
     }
 
@@ -180,8 +183,8 @@ impl Stream {
     }
 
     /// Fails responses after nothing has been committed for a long time while the stream is still
-    /// the leader. Errors replace API responses and consistent gets and, with `is_total`, all
-    /// others. The changes are kept.
+    /// the leader. API responses and consistent gets are replaced by errors. With `fail_all`, so
+    /// are acks and other gets. The changes are kept.
     #[cold]
     pub fn give_up_answers(&mut self, is_total: bool, mut say: impl FnMut(Answer<'_>)) {
         let durable = self.core.log.durable();

@@ -1,7 +1,7 @@
 //! Applies a new configuration to a stream. *Control path.*
 //!
 //! Most settings are read where they are used. This module updates the state that is derived from
-//! the others.
+//! the remaining settings.
 
 use super::Stream;
 use super::consumers::Release;
@@ -17,13 +17,15 @@ use trunkline_api::ledger::Cause;
 use trunkline_log::Filter;
 
 impl Stream {
-    /// Replaces the configuration with one that is validated and has passed `config::update`. It
-    /// applies to all messages by the time [`Stream::announce`] has responded.
+    /// Replaces the configuration with `config`, which must be validated and have passed
+    /// `config::update`. The new configuration applies to all messages by the time
+    /// [`Stream::respond_to_change`] has responded.
     ///
     /// # Errors
     /// Fails, without changing anything, if existing consumers exceed the new limits, if too much
     /// is waiting for the disk, or if there is not enough memory.
     pub fn update(&mut self, config: StreamConfig) -> Result<(), ApiError> {
+        // `false` selects the limit for publishers that are not paced.
         if self.core.is_disk_behind(false) {
             return Err(STREAM_TOO_MANY_REQUESTS);
         }
@@ -43,7 +45,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Confirms the configuration, which a user has just supplied and which is saved next.
+    /// Marks the configuration as confirmed, because a user has just supplied it. If corruption had
+    /// left it in doubt, removals were suspended, so this also catches up on them.
     fn confirm_config(&mut self) {
         if self.core.damage.confirm(self.core.log.damage()) {
             let trim = TrimSubjects::default();

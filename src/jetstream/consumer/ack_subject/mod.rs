@@ -18,7 +18,8 @@ use trunkline_base::bytes::write_decimal;
 use trunkline_log::Sequence;
 use trunkline_protocols::events::server_hash;
 
-/// Which form the server writes, and the tokens that precede the stream name in the newer form.
+/// Whether the server writes the older or the newer (v2) form, and the tokens that precede the
+/// stream name in the newer form.
 #[derive(Clone, Debug, Default)]
 pub struct AckForm {
     writes_newer: bool,
@@ -72,7 +73,7 @@ pub struct DeliveryNumbers {
     pub pending: u64,
 }
 
-/// The consumer that a reply subject names.
+/// The tokens of a reply subject that identify its consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumerAddress<'a> {
     /// `None` in the older form, or if the server has no domain.
@@ -148,6 +149,7 @@ pub fn read_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, DeliveryNumbers)
 
 /// Splits an ack subject into the consumer's address and the tokens after its name.
 pub(super) fn split_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, &[u8])> {
+    // `true`: the newer form of an ack subject may have extra tokens at its end.
     read_address(subject.strip_prefix(ACK)?, NUMBERS, true)
 }
 
@@ -189,6 +191,7 @@ fn read_address(
     may_have_more: bool,
 ) -> Option<(ConsumerAddress<'_>, &[u8])> {
     let dots = memchr::memchr_iter(b'.', subject).count();
+    // The address has two tokens in the older form, and four in the newer one.
     let is_newer = dots == 3 + tail || (may_have_more && dots > 3 + tail);
     if !is_newer && dots != 1 + tail {
         return None;
@@ -220,6 +223,7 @@ pub(super) fn take_decimal(rest: &mut &[u8]) -> u64 {
         number = number.wrapping_mul(10).wrapping_add(digit.into());
         length += 1;
     }
+    // Take the slow path if the token is empty, may have overflowed, or contains a non-digit.
     if !(1..DIGITS_MAX).contains(&length) || rest.get(length).is_some_and(|next| *next != b'.') {
         length = memchr::memchr(b'.', rest).unwrap_or(rest.len());
         number = read_decimal(&rest[..length]);
@@ -237,7 +241,7 @@ fn read_decimal(token: &[u8]) -> u64 {
     number.filter(|_| !token.is_empty()).unwrap_or(u64::MAX)
 }
 
-/// Formats a number at the end of `room`. Returns the offset of its first digit.
+/// Formats a number at the end of `buffer`. Returns the offset of its first digit.
 #[inline]
 fn write_before(mut number: u64, room: &mut [u8]) -> usize {
     let mut start = room.len();
@@ -247,6 +251,7 @@ fn write_before(mut number: u64, room: &mut [u8]) -> usize {
         room[start..start + 2].copy_from_slice(&PAIRS[pair]);
         number /= 100;
         if number == 0 {
+            // Skip the leading zero of the last pair.
             return start + usize::from(pair < 10);
         }
     }

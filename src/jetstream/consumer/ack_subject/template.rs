@@ -1,7 +1,8 @@
 //! Fast formatting of the ack subjects of consecutive deliveries, which differ in only a few
 //! digits. *Hot path.*
 //!
-//! `stream-consume` uses 26 % more CPU time without the template, and 6 % more without `AckLength`.
+//! The `stream-consume` benchmark uses 26 % more CPU time without the template, and 6 % more
+//! without `AckLength`.
 
 use super::{ACK, DeliveryNumbers, NUMBERS, PAIRS, digits};
 
@@ -68,6 +69,7 @@ impl Field {
         if old == new {
             return true;
         }
+        // Fast path: only the last digit changes.
         let tens = old - u64::from(text[self.last] - b'0');
         match new.checked_sub(tens).map(u8::try_from) {
             Some(Ok(digit @ 0..=9)) => {
@@ -108,7 +110,7 @@ pub(in crate::consumer) struct AckLength {
     widths: [Width; NUMBERS],
 }
 
-/// The range of numbers that have `digits` digits.
+/// The range of numbers that have `digits` digits: `count` numbers, starting at `lowest`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Width {
     digits: usize,
@@ -116,7 +118,7 @@ struct Width {
     count: u64,
 }
 
-/// The widths of 1 to 20 digits.
+/// The `DigitRange` for each width, from 1 to 20 digits.
 const WIDTHS: [Width; 20] = {
     let mut widths = [Width {
         digits: 1,
@@ -150,6 +152,7 @@ impl AckLength {
     #[inline]
     pub(in crate::consumer) fn of(&mut self, numbers: &DeliveryNumbers) -> usize {
         for (width, number) in self.widths.iter_mut().zip(numbers.in_order()) {
+            // One comparison checks both ends of the range, because a smaller number wraps around.
             if number.wrapping_sub(width.lowest) >= width.count {
                 let before = std::mem::replace(width, WIDTHS[digits(number) - 1]);
                 self.total = self.total - before.digits + width.digits;

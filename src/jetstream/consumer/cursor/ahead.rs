@@ -1,7 +1,7 @@
-//! Iterates over the messages ahead of a cursor, as long as they can be read immediately. *Hot
-//! path.*
+//! Iterates over the messages ahead of a consumer's cursor, as long as they can be read
+//! immediately. *Hot path.*
 //!
-//! Without the cache of matching subjects, `stream-filtered` uses 26 % more CPU time.
+//! Without the cache of matching subjects, the `stream-filtered` benchmark uses 26 % more CPU time.
 
 use super::{Cursor, LastPerSubjectList};
 use trunkline_log::{Log, MatchCache, Sequence, Stored};
@@ -11,11 +11,12 @@ use trunkline_log::{Log, MatchCache, Sequence, Stored};
 const FAR_BEHIND: u64 = 1024;
 
 /// Yields the messages that successive calls to [`Cursor::peek`] would return. It stops early where
-/// that would need a read or a longer search, and at the end of the last-per-subject list.
+/// `peek` would need a disk read or a longer search, and at the end of the last-per-subject list.
 #[derive(Debug)]
 pub(in crate::consumer) struct Ahead<'a> {
     stored: trunkline_log::Cursor<'a>,
-    /// The last-per-subject list, and the index of its next entry.
+    /// The last-per-subject list (the last message of each subject, for that deliver policy), and
+    /// the index of its next entry.
     lasts: Option<(&'a LastPerSubjectList, usize)>,
 }
 
@@ -66,8 +67,8 @@ impl Cursor {
 }
 
 impl Ahead<'_> {
-    /// Returns the sequence before which no further message matches, or `None` within the
-    /// last-per-subject list.
+    /// Returns the sequence that the search has reached. Every matching message before it has been
+    /// yielded. Returns `None` while iterating over the last-per-subject list.
     pub(in crate::consumer) fn searched_to(&self) -> Option<Sequence> {
         self.lasts.is_none().then(|| self.stored.next_sequence())
     }

@@ -4,8 +4,8 @@
 //! Invariants
 //! - The number of messages left is exact once [`Cursor::prepare`] has finished. Appends, removals
 //!   and deliveries keep it up to date. It is only recounted if the cursor's segment is dropped.
-//! - With the last-per-subject policy, the cursor lists the last message of each subject as of its
-//!   creation. After that list, it continues like any other cursor.
+//! - With the last-per-subject policy, the cursor lists the last message of each subject as of the
+//!   consumer's creation. After that list, it continues like any other cursor.
 
 mod ahead;
 
@@ -35,11 +35,13 @@ pub(super) struct Cursor {
 enum Work {
     /// Find the first message stored at or after this time.
     Time(u64),
-    /// Scan the subjects for their last messages or, if `only_last`, for the latest of these.
+    /// Scan the subjects for the last message of each. If `only_last` is set, keep only the newest
+    /// of those messages.
     Subjects {
         at: Listing,
         only_last: bool,
     },
+    /// Count the matching messages that remain.
     Count(Count),
     Done,
 }
@@ -69,7 +71,7 @@ struct LastPerSubjectList {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Message(Sequence),
-    /// The search continues in a later slice.
+    /// The search continues in the next slice (bounded unit of work).
     Searching,
     End,
 }
@@ -81,8 +83,8 @@ impl Cursor {
         let state = log.state();
         let end = state.last + 1;
         let mut work = Work::Done;
-        // After a loss, a stream ends in skipped sequences, and the last message must be searched
-        // for.
+        // After data loss, a stream skips a range of sequences. Its last sequence then has no
+        // message, so the last message must be searched for.
         let has_skipped = || {
             let skipped = end.saturating_sub(EARLY_SEQUENCES_MAX);
             state.first < skipped && log.first_in(skipped, state.last).is_none()
@@ -127,8 +129,9 @@ impl Cursor {
         }
     }
 
-    /// Resumes a cursor within the last-per-subject messages before `lasts_end`. Subjects that have
-    /// received newer messages since are omitted, because the newer messages are delivered later.
+    /// Resumes a cursor within the last-per-subject messages before `last_per_subject_end`.
+    /// Subjects that have since received newer messages are omitted, because the newer messages are
+    /// delivered later.
     pub(super) fn among_lasts(filter: Filter, next: Sequence, lasts_end: Sequence) -> Cursor {
         let mut cursor = Cursor::at(filter, next);
         if next < lasts_end {
@@ -281,7 +284,7 @@ impl Cursor {
     #[inline]
     pub(super) fn appended(&mut self, first: Sequence, count: u64) -> u64 {
         let ahead = count.saturating_sub(self.next.saturating_sub(first));
-        // Otherwise the pending count will include them.
+        // If the cursor is still being prepared, its count will include these messages.
         if matches!(self.work, Work::Done) {
             self.left += ahead;
         }
@@ -309,7 +312,7 @@ impl Cursor {
         was_ahead
     }
 
-    /// Handles the removal of the leading segment, in which `matching` messages matched.
+    /// Handles the removal of the log's oldest segment, in which `matching` messages matched.
     pub(super) fn dropped(&mut self, segment: &Leading, matching: u64) {
         let counted_from = self.lasts.as_ref().map_or(self.next, |lasts| lasts.end);
         match &mut self.work {

@@ -1,5 +1,5 @@
-//! Dead letters: forwards messages that reached `max_deliver` or were terminated to another stream.
-//! *Off the hot path.*
+//! Dead letters: when a message reaches `max_deliver` or is terminated, a copy of it is forwarded
+//! to another stream. *Off the hot path.*
 //!
 //! Invariants
 //! - Such a message stays pending until a stream has acknowledged its dead letter. The log
@@ -57,8 +57,9 @@ impl Consumer {
         letters.is_some_and(|letters| letters.cause_of(sequence).is_some())
     }
 
-    /// Turns a pending message into a dead letter, or renews its hold if it already is one. Returns
-    /// `false` if the consumer has no dead-letter subject, or the message is not pending.
+    /// Turns a pending message into a dead letter, or renews its redelivery delay if it already is
+    /// one. Returns `false` if the consumer has no dead-letter subject, or the message is not
+    /// pending.
     pub(super) fn make_dead_letter(
         &mut self,
         sequence: Sequence,
@@ -96,7 +97,7 @@ impl Consumer {
         true
     }
 
-    /// Sends the dead letters that are due, for one slice.
+    /// Sends the dead letters that are due, until the current slice (bounded unit of work) ends.
     #[cold]
     pub(super) fn send_dead_letters(
         &mut self,
@@ -127,7 +128,8 @@ impl Consumer {
                     letters.note_sent(bytes, now);
                     push_output(outputs, Action::DeadLetter(Box::new(letter)));
                 }
-                // Without a dead letter, the message ends in the usual way.
+                // No dead letter is needed any more, so the message is terminated or given up in
+                // the usual way.
                 Ok(None) => match letters.drop_next() {
                     Some(Cause::Terminated(_, reply)) => {
                         self.settle_dead_letter(sequence, Ending::Terminated, &reply, now, outputs)
@@ -193,7 +195,7 @@ impl Consumer {
     }
 
     /// Builds the dead letter for a message. Returns `None` if the message is settled or removed,
-    /// or if dead letters were disabled.
+    /// or if dead letters were disabled. Returns `Err` while the message is being read from disk.
     fn dead_letter(
         &self,
         sequence: Sequence,

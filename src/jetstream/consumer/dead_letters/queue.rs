@@ -1,4 +1,5 @@
-//! The queue of a consumer's dead letters that are not stored yet, and their retry timers.
+//! The queue of a consumer's dead letters that are not stored yet, and their retry timers. A dead
+//! letter is a copy of a failed message, which is published to a target stream.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -34,7 +35,7 @@ pub(in crate::consumer) struct DeadLetters {
     /// The letters in flight that the target stream was too busy for. One is resent for each letter
     /// that is stored, which paces them at the rate that the stream accepts.
     deferred: BTreeSet<Sequence>,
-    /// The number of stored letters for which no deferred letter has been resent yet.
+    /// Each stored letter earns one credit, and each resend of a deferred letter spends one.
     credit: usize,
     /// Why the latest letter was not stored.
     refusal: Option<LetterFailure>,
@@ -95,10 +96,10 @@ impl DeadLetters {
         self.out.len() < OUT_MAX && self.out_bytes() < OUT_BYTES_MAX
     }
 
-    /// Returns the next hold of a message whose dead letter is overdue. The stall that delays a
-    /// letter often costs the leadership too, and the next leader has to wait out the hold. So the
-    /// hold grows only with the number of letters, which keeps renewing them cheaper than resending
-    /// them.
+    /// Returns the next redelivery delay of a message whose dead letter is overdue. A stall that
+    /// delays a letter often causes a leader change too, and the next leader has to wait out this
+    /// delay. So the delay does not grow with time. It grows only with the number of letters, so
+    /// that renewing their delays stays cheaper than resending them.
     pub(super) fn renewed_hold(&self) -> Duration {
         let rounds = u32::try_from(self.waiting.len().div_ceil(OUT_MAX)).unwrap_or(u32::MAX);
         HOLD.saturating_mul(rounds).min(HOLD_MAX)
@@ -108,8 +109,8 @@ impl DeadLetters {
         (AGAIN_AFTER * (1 << self.silences.min(8))).min(AGAIN_AFTER_MAX)
     }
 
-    /// Records a timeout. Letters that were sent in a row time out in a row, which counts as one
-    /// round: the retry interval doubles again only after it has elapsed.
+    /// Records a timeout. Letters that were sent together also time out together, and that counts
+    /// as a single retry round. The retry interval therefore doubles at most once per interval.
     fn record_timeout(&mut self, now: Now) {
         if self.round_ends_at <= now {
             self.silences = self.silences.saturating_add(1);
@@ -130,6 +131,7 @@ impl DeadLetters {
         self.out.insert(place, (again_at, sequence, bytes));
     }
 
+    /// Resends one deferred letter, if there is credit for it.
     fn spend_credit(&mut self) {
         if self.credit > 0
             && let Some(sequence) = self.deferred.pop_first()
@@ -188,7 +190,7 @@ impl DeadLetters {
         self.unsent.front().copied().filter(|_| self.has_room())
     }
 
-    /// Discards the next unsent letter. Returns its cause, unless it was already stored.
+    /// Discards the next unsent letter. Returns its cause, unless the letter was already stored.
     pub(super) fn drop_next(&mut self) -> Option<Cause> {
         let sequence = self.unsent.pop_front().expect("a letter is next");
         self.waiting.remove(&sequence)

@@ -1,11 +1,14 @@
-//! The deferred messages of one key. *Hot path* of keys with waiting messages.
+//! The deferred messages of one key: with per-key ordering, those that wait behind an earlier
+//! message with the same key. A *count* finds out how many there are, after a restart or a filter
+//! change. A *refill* scans the stream for the sequences of uncached messages. *Hot path* of keys
+//! with waiting messages.
 //!
 //! The messages form three consecutive parts of the stream:
 //!
 //! ```text
-//! known                 rest                     uncounted (only during a count)
+//! cached                uncached                 uncounted (only during a count)
 //! sequences in memory   only their number        not even their number
-//!                       ^ rest_from              ^ uncounted_from
+//!                       ^ uncached_from          ^ uncounted_from
 //! ```
 
 use std::collections::VecDeque;
@@ -21,14 +24,17 @@ pub(super) struct Backlog {
     rest_from: Sequence,
     /// During a count, the first sequence that it has not reached. Otherwise 0.
     uncounted_from: Sequence,
-    /// The in-flight message that the stream has removed, or 0.
+    /// The sequence of the key's lingering message, or 0. A message lingers if the stream has
+    /// removed it while a client is still processing it.
     pub(super) lingering: Sequence,
     pub(super) listed: Listed,
     /// Whether a refill is requested or in progress.
     pub(super) is_sought: bool,
-    /// The number of the last pass that found a message while `known` was full.
+    /// The number of the last scan that found a message while `cached` was full. That scan has
+    /// skipped a message, so it cannot refill this backlog any further.
     missed_in: u64,
-    /// The backlog as last saved. `is_unsaved` is set while it is queued for the next record.
+    /// The backlog as last saved. `is_unsaved` is set while it is queued for the consumer's next
+    /// progress record.
     saved: SavedKey,
     is_unsaved: bool,
 }
@@ -36,16 +42,19 @@ pub(super) struct Backlog {
 /// A backlog's current entries in the indexes of `Keys`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Listed {
+    /// The backlog's sort key in `Keys::ready`, if it is listed there. The next two fields do the
+    /// same for `unready` and `blocked`.
     pub(super) ready: Option<Sequence>,
     pub(super) unready: Option<Sequence>,
     pub(super) blocked: Option<Now>,
+    /// Whether the backlog has uncached messages.
     pub(super) is_incomplete: bool,
 }
 
 /// One scan over a part of the stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pass {
-    /// Numbers start at 1.
+    /// Identifies the scan. The first scan has number 1.
     pub(super) number: u64,
     pub(super) start: Sequence,
 }
@@ -161,7 +170,7 @@ impl Backlog {
     }
 
     /// Whether `pass` can refill this backlog: the next message of this key that it finds at or
-    /// after `rest_from` must be the first of the rest.
+    /// after `rest_from` must be the first uncached one.
     pub(super) fn takes_part_in(&self, pass: Pass) -> bool {
         self.rest > 0 && self.rest_from >= pass.start && self.missed_in != pass.number
     }
@@ -182,13 +191,13 @@ impl Backlog {
         true
     }
 
-    /// Records that a pass in which this backlog took part ended before `end`.
+    /// Records that a scan in which this backlog took part ended before `end`.
     pub(super) fn passed_to(&mut self, end: Sequence) {
         self.rest_from = self.rest_from.max(end);
     }
 
-    /// Drops the rest after a pass reached the cursor without finding it, which means that it was
-    /// lost to corruption. Returns the number of messages dropped.
+    /// Drops the uncached messages after a scan reached the cursor without finding them, which
+    /// means that they were lost to corruption. Returns the number of messages dropped.
     pub(super) fn give_up_rest(&mut self) -> u64 {
         std::mem::take(&mut self.rest)
     }
@@ -204,7 +213,8 @@ impl Backlog {
         self.saved != SavedKey::default()
     }
 
-    /// Returns `true` if the backlog has changed since it was last saved, but only once per record.
+    /// Marks the backlog as unsaved if it has changed since it was last saved. Returns `true` if it
+    /// was not marked before, in which case the caller must queue it for the next record.
     pub(super) fn begins_to_differ_from_record(&mut self) -> bool {
         self.record() != self.saved && !std::mem::replace(&mut self.is_unsaved, true)
     }

@@ -2,8 +2,9 @@
 //! them. *Hot path* of consumers with per-key ordering.
 //!
 //! A key is tracked while it has a message in flight or deferred messages. Its backlog holds their
-//! number and the first few sequences. `search` finds the rest in the stream, and `saving` writes
-//! the records.
+//! number and the first few sequences. A message *lingers* if the stream removes it while a client
+//! is still processing it. `search` finds the other sequences in the stream, and `saving` writes
+//! the keys into the consumer's progress records.
 //!
 //! Invariants
 //! - A key's deferred messages are all of its messages that match the filter, from the first
@@ -36,10 +37,13 @@ pub(super) struct Keys {
     entries: Slab<Key>,
     by_name: KeyTable,
     flights: Slab<Flight>,
+    /// Maps a message's sequence to its slot in `in_flight`.
     by_sequence: KeyTable,
     /// The keys whose first deferred message can be delivered, ordered by its sequence.
     ready: BTreeSet<(Sequence, u32)>,
-    /// The other keys with deferred messages and no pending one, ordered by [`Backlog::head`].
+    /// The keys with deferred messages and no pending one that are not in `ready`, because a
+    /// message lingers or because the next sequence is not in memory. They are ordered by
+    /// [`Backlog::head`].
     unready: BTreeSet<(Sequence, u32)>,
     /// The keys with deferred messages behind one in flight, ordered by the time of its first
     /// delivery.
@@ -163,7 +167,8 @@ impl Keys {
         self.deferred
     }
 
-    /// Whether any message may be deferred. During a count, their number is unknown.
+    /// Whether any message may be deferred. While the deferred messages are being recounted, their
+    /// number is unknown, so this returns `true`.
     pub(super) fn may_defer(&self) -> bool {
         self.deferred > 0 || !self.is_prepared()
     }
@@ -180,7 +185,8 @@ impl Keys {
         (self.ready.len() + sought.unwrap_or(0)) as u64
     }
 
-    /// Returns a lower bound on the deferred messages whose keys have no pending message.
+    /// Returns a lower bound on the sequences of the deferred messages whose keys have no pending
+    /// message.
     pub(super) fn first_unpinned(&self) -> Option<Sequence> {
         let firsts = [self.ready.first(), self.unready.first()];
         firsts.into_iter().flatten().map(|(at, _)| *at).min()
@@ -217,7 +223,7 @@ impl Keys {
         }
     }
 
-    /// Looks up the key of a subject, and leaves the subject's name in `self.subject`.
+    /// Looks up the key of a subject, and leaves the subject's name in `self.subject_buffer`.
     fn look_up_subject(&mut self, subject: SubjectId, log: &Log) -> KeyLookup {
         log.subject_name(subject, &mut self.subject);
         (log.meter).count(price::IN_RUN + self.subject.len() / price::SUBJECT_BYTES);
@@ -325,8 +331,8 @@ impl Keys {
         }
     }
 
-    /// Returns the key that defers a message, which must precede the cursor, match the filter and
-    /// be indexed.
+    /// Returns the slot of the key in whose backlog a message waits, if any. The message must
+    /// precede the cursor and match the filter, and its index entry must be in memory.
     pub(super) fn deferring(&mut self, sequence: Sequence, log: &Log) -> Option<u32> {
         let KeyLookup::Busy(slot) = self.look_up_stored(sequence, log) else {
             return None;
@@ -394,6 +400,7 @@ impl Keys {
     /// Returns the delivery count and the ack deadline of a lingering message.
     #[inline]
     pub(super) fn lingering(&self, sequence: Sequence) -> Option<(u32, Now)> {
+        // Skip the lookup if no message lingers.
         self.removed.first()?;
         let flight = &self.flights[self.flight_of(sequence)?];
         Some((flight.deliveries, flight.ends_at?))

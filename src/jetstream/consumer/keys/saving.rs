@@ -1,4 +1,5 @@
-//! Saves and restores the keys in a consumer's records. *Once per record.*
+//! Saves and restores the state of per-key ordering in the progress records that a consumer writes
+//! to the log. *Once per record.*
 //!
 //! A record stores only a key's first deferred sequence, however long its backlog is. The keys of
 //! pending messages are derived from their subjects.
@@ -11,7 +12,8 @@ use trunkline_log::Sequence;
 
 impl Keys {
     /// Restores a saved state. `pending` lists its pending messages in ascending order. Lingering
-    /// messages get the ack deadline `ends_at`.
+    /// messages (removed from the stream while a client was processing them) get the ack deadline
+    /// `deadline`.
     pub(in crate::consumer) fn restore(
         &mut self,
         saved: &SavedKeys,

@@ -1,8 +1,10 @@
-//! Finds deferred messages by scanning the stream's index, in slices. *Off the hot path.*
+//! Finds deferred messages (those that wait in a key's backlog, behind an earlier message with that
+//! key). It scans the stream's index in slices, which are bounded units of work. *Off the hot
+//! path.*
 //!
 //! A *count* follows a restart or a filter change, and scans from the first deferred message to the
 //! cursor. A *refill* finds the next sequences of a backlog that has run low. It also refills all
-//! other backlogs that it passes, so keys that advance together share one pass.
+//! other backlogs that it passes, so keys that advance together share one scan.
 
 use super::backlog::Pass;
 use super::{KeyLookup, Keys};
@@ -26,7 +28,7 @@ pub(super) struct Search {
 
 #[derive(Clone, Copy, Debug)]
 struct Refill {
-    /// The key for which the refill was started.
+    /// The slot of the key for which the refill was started.
     slot: u32,
     pass: Pass,
     next: Sequence,
@@ -93,8 +95,9 @@ impl Keys {
         all.map(|(slot, _)| slot).collect()
     }
 
-    /// Does one slice of the preparation for the first delivery. `cursor` is the first sequence
-    /// that the consumer has not examined.
+    /// Does one slice of the preparation for the first delivery: finds the keys of restored pending
+    /// messages, and then counts the deferred ones. `cursor` is the first sequence that the
+    /// consumer has not examined.
     pub(in crate::consumer) fn prepare(
         &mut self,
         filter: &Filter,
@@ -243,6 +246,8 @@ impl Keys {
             return Rest::Idle;
         }
         let slice = log.slice();
+        // Caches the previous message's subject and key slot, to skip the lookup if the subject
+        // repeats.
         let mut last = None;
         for (sequence, id, _) in log.sizes(*next) {
             if sequence >= end {

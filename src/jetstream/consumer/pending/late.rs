@@ -1,12 +1,13 @@
 //! Pending messages that were delivered out of stream order. Only consumers with per-key ordering
-//! have any. *Hot path* of deferred messages.
+//! have any. Such a consumer defers a message while an earlier one with the same key is in flight.
+//! *Hot path* of those messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::Sequence;
 
 #[derive(Debug, Default)]
 pub(super) struct Late {
-    /// Maps stream sequences to entry slots.
+    /// Maps stream sequences to slots in the slab of pending entries.
     slots: BTreeMap<Sequence, u32>,
     /// The consumer sequence of each message's first delivery, with its slot.
     firsts: BTreeSet<(u64, u32)>,

@@ -1,12 +1,12 @@
 //! Delivered messages that await an ack, and their redelivery timers. *Hot path.*
 //!
-//! A first delivery only takes a position in a [`Ring`]. The message is promoted to a full entry,
-//! which is in a hash table and in linked lists, when anything other than an ack happens to it, or
-//! when the ring is crowded.
+//! A first delivery only takes a position in a [`Ring`]. There it is called *fresh*. The message is
+//! promoted to a full entry when anything other than an ack happens to it, or when the ring is
+//! crowded (close to its size limit). Full entries are kept in a hash table and in linked lists.
 //!
 //! Invariants
 //! - The entries without a position in the ring are in `order`, and precede all that have one. The
-//!   exceptions are in [`Late`].
+//!   exceptions are in [`OutOfOrder`].
 //! - Messages are in stream order, and the first one determines the ack floor.
 //! - Each message is in exactly one wait queue: for its ack, for the end of a delay, or for
 //!   redelivery. An ack removes it from that queue immediately, so no stale timers remain.
@@ -88,6 +88,7 @@ enum Awaiting {
     FirstAck,
     /// Its ack. Holds the index of the backoff step.
     Ack(u8),
+    /// The end of a delay. An entry that is temporarily in no queue also has this value.
     Delay,
     /// Redelivery, which needs a pull request or capacity at the push receiver.
     Delivery,
@@ -207,7 +208,7 @@ impl Pending {
         self.entries.len() + self.ring.fresh()
     }
 
-    /// Returns the approximate memory usage, beyond a small free allowance.
+    /// Returns the approximate memory usage, not counting a small initial allocation.
     pub(super) fn bytes(&self) -> usize {
         let further = self.entries.further_capacity();
         let kept = further + self.entries.len().min(CHUNK) + self.ring.places().len();
@@ -220,7 +221,7 @@ impl Pending {
         self.len() == 0
     }
 
-    /// Returns the extra steps that a delivery currently costs.
+    /// Returns the extra cost of a delivery, in meter steps, while the ring has to evict entries.
     #[inline]
     pub(super) fn price_of_growth(&self) -> usize {
         if self.ring.is_crowded(1) {
@@ -347,7 +348,8 @@ impl Pending {
     }
 
     /// Adds a message restored from the log. Call this in stream order, and then call
-    /// [`Pending::sort`]. `may_be_late` means that the consumer sequences need not ascend.
+    /// [`Pending::rebuild_ack_queues`]. `may_be_out_of_order` means that the consumer sequences
+    /// need not ascend.
     pub(super) fn restore(
         &mut self,
         sequence: Sequence,
@@ -446,8 +448,8 @@ impl Pending {
         }
     }
 
-    /// Converts the redelivery queue, which records cannot express, into delays that have already
-    /// expired.
+    /// Turns each message in the redelivery queue into a delay that has already expired, because
+    /// progress records cannot represent that queue.
     pub(super) fn convert_redeliveries_to_delays(&mut self, now: Now) {
         while let Some(sequence) = self.next_redelivery().map(|entry| entry.sequence) {
             self.delay(sequence, now);
@@ -526,7 +528,7 @@ impl Pending {
         self.unrecorded_len + self.ring.news()
     }
 
-    /// Passes each such unrecorded message to `note`, and marks it as recorded.
+    /// Passes each unrecorded message to `record`, and marks it as recorded.
     pub(super) fn take_unrecorded(&mut self, mut note: impl FnMut(&Unacked)) {
         while let Some(slot) = self.news.first() {
             note(&self.entries[slot]);
@@ -596,8 +598,9 @@ impl Pending {
         }
     }
 
-    /// Promotes a fresh message to an entry, without adding it to a wait queue. With
-    /// [`Awaiting::Delay`] it counts as being in none, and the caller must choose one.
+    /// Promotes a fresh message to an entry, without adding it to a wait queue. `queue` only sets
+    /// the entry's tag. With [`WaitQueue::Delay`], the entry counts as being in no queue, and the
+    /// caller must add it to one.
     fn move_to_entry(&mut self, at: usize, awaiting: Awaiting) -> u32 {
         let fresh = Unacked::fresh(&self.ring.places()[at], self.ring.is_noted(at));
         let slot = self.entries.insert(Unacked {
@@ -614,6 +617,8 @@ impl Pending {
         slot
     }
 
+    /// Marks a ring position as promoted to `slot` or, with `None`, as removed. Then trims the
+    /// front of the ring.
     #[inline]
     fn vacate(&mut self, at: usize, slot: Option<u32>) {
         self.ring.vacate(at, slot);
@@ -702,6 +707,7 @@ impl Pending {
         entry
     }
 
+    /// Adds an entry to the ack queue of its backoff step, with an ack wait that starts at `since`.
     fn await_ack(&mut self, slot: u32, since: i64, waits: &AckWaits) {
         let entry = &mut self.entries[slot];
         // Each list stays sorted by deadline, because all its messages have the same ack wait.

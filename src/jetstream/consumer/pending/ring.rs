@@ -2,10 +2,10 @@
 //!
 //! A message is *fresh* while it awaits the ack of its first delivery and nothing else has happened
 //! to it. Most messages stay fresh until they are acked, and need nothing but their position here.
-//! When a message is acked or promoted to an entry, its position remains until it reaches the
-//! front.
+//! When a message is acked or promoted to a full entry (an `Unacked` in the slab of pending
+//! messages), its position remains until it reaches the front.
 //!
-//! Without the ring, `stream-consume-ack` uses 26 % more CPU time.
+//! Without the ring, the `stream-consume-ack` benchmark uses 26 % more CPU time.
 //!
 //! Invariants
 //! - Positions are sorted by sequence, and by delivery time.
@@ -40,7 +40,7 @@ pub(super) enum RingEntryState {
 const FRESH: u32 = u32::MAX;
 const GONE: u32 = u32::MAX - 1;
 
-/// Limits the ring to one megabyte. Older messages are evicted to entries.
+/// Limits the ring to one megabyte. Older messages are promoted to full entries to make space.
 const PLACES_MAX: usize = if cfg!(test) { 1 << 11 } else { 1 << 15 };
 
 /// The capacity that is never released, and not counted as memory usage.
@@ -119,7 +119,7 @@ impl Ring {
     /// Returns the index of a message's position.
     #[inline]
     pub(super) fn find(&self, sequence: Sequence) -> Option<usize> {
-        // If the sequences have no gaps, the distance is the index.
+        // If the sequences have no gaps, the distance from the front's sequence is the index.
         let distance = sequence.checked_sub(self.places.front()?.sequence)?;
         let guess = usize::try_from(distance).unwrap_or(usize::MAX);
         match self.places.get(guess) {
@@ -136,8 +136,9 @@ impl Ring {
         found.ok()
     }
 
-    /// Whether the front message should be evicted to an entry before `added` positions are added.
-    /// A few old messages would otherwise pin the positions of everything acked since.
+    /// Whether the ring is too full or too sparse for `added` more positions, so that the front
+    /// message should be promoted to a full entry. A few old messages would otherwise pin the
+    /// positions of everything acked since.
     #[inline]
     pub(super) fn is_crowded(&self, added: usize) -> bool {
         let len = self.places.len();
@@ -171,8 +172,8 @@ impl Ring {
         self.news += count;
     }
 
-    /// Marks the message at index `at` as promoted to `slot`, or as gone. If it was at the front,
-    /// the caller must then call [`Ring::trim`].
+    /// Marks the message at index `at` as promoted to `slot`, or as removed. If it was at the
+    /// front, the caller must then call [`Ring::trim`].
     #[inline]
     pub(super) fn vacate(&mut self, at: usize, slot: Option<u32>) {
         let holds = &mut self.places[at].holds;
@@ -182,7 +183,8 @@ impl Ring {
         self.fresh -= 1;
         self.news -= usize::from(at >= self.noted);
         if at + 1 == self.fresh_end {
-            // Thanks to `gap`, this loop passes each position only once.
+            // Move `fresh_end` back to the previous fresh position. `gap` skips the positions that
+            // an earlier call has already passed, so each is visited only once.
             while let Some(last) = self.last_fresh().filter(|last| !last.is_fresh()) {
                 self.fresh_end = (self.fresh_end - 1).saturating_sub(last.gap as usize);
             }

@@ -1,4 +1,6 @@
-//! The progress of a consumer with per-key ordering. *Hot path* of such consumers.
+//! The progress of a consumer with per-key ordering. A message is *deferred* while it waits behind
+//! an earlier one with the same key. A message *lingers* if the stream removes it while a client is
+//! still processing it. *Hot path* of such consumers.
 
 use super::Progress;
 use super::records::Recorder;
@@ -13,7 +15,7 @@ use trunkline_log::{Log, Sequence, Stored};
 
 /// Maximum number of messages that one batch defers.
 const DEFERRED_PER_BATCH: u64 = 1024;
-/// Maximum number of lingering messages that expire in one slice.
+/// Maximum number of lingering messages that expire in one slice (bounded unit of work).
 const EXPIRIES_PER_SLICE: usize = 256;
 
 /// The `Source` of a batch with per-key ordering. It yields the deliverable deferred messages, and
@@ -25,7 +27,8 @@ pub(in crate::consumer) struct InOrder<'a> {
     now: Now,
     deferred: trunkline_log::Cursor<'a>,
     ahead: Ahead<'a>,
-    /// The key lookup of the message on offer. `None` if that message was deferred.
+    /// The key lookup of the peeked message. `None` if that message comes from a key's backlog of
+    /// deferred messages.
     turn: Option<KeyLookup>,
     pub(in crate::consumer) outcome: Outcome,
 }
@@ -54,6 +57,7 @@ impl<'a> Source<'a> for InOrder<'a> {
             let work = price::OPERATION + message.subject.len() / price::SUBJECT_BYTES;
             self.log.meter.count(work);
             match self.keys.look_up(message.subject) {
+                // A message is not deferred before it is durable.
                 KeyLookup::Busy(_)
                     if self.log.position_of(message.sequence) > self.log.durable() =>
                 {
@@ -148,7 +152,7 @@ impl Progress {
         keys.refill(cursor.filter(), cursor.next(), log)
     }
 
-    /// Raises the ack floor after a search has found where the deferred messages start, or
+    /// Raises the ack floor after a search has found where the deferred messages start, or after
     /// deliveries have skipped removed messages. A restart computes the same floor, so no record is
     /// needed.
     pub(in crate::consumer) fn raise_floor(&mut self) {
@@ -175,8 +179,8 @@ impl Progress {
         true
     }
 
-    /// Returns the key that defers a message, which must precede the cursor, match the filter and
-    /// be indexed.
+    /// Returns the slot of the key in whose backlog a message waits, if any. The message must
+    /// precede the cursor and match the filter, and its index entry must be in memory.
     #[inline]
     pub(in crate::consumer) fn deferring_key(
         &mut self,
@@ -227,8 +231,8 @@ impl Progress {
         }
     }
 
-    /// Handles a worker's response for a lingering message, which then holds its key until
-    /// `ends_at`, or frees it.
+    /// Handles a worker's response for a lingering message. The message holds its key until
+    /// `deadline`. If that is `None`, the key is freed.
     pub(in crate::consumer) fn answer_for_lingering(
         &mut self,
         sequence: Sequence,
@@ -240,8 +244,8 @@ impl Progress {
         }
     }
 
-    /// Keeps the key of a message that is no longer pending busy, because its worker may still be
-    /// processing it.
+    /// Makes a message linger. It is no longer pending, but its key stays busy, because its worker
+    /// may still be processing it.
     pub(super) fn hold_key_for_worker(&mut self, entry: &Unacked, now: Now) {
         if let Some(keys) = &mut self.keys
             && let Some(ends_at) = entry.ack_deadline(&self.waits)

@@ -1,9 +1,10 @@
-//! Counts what happens to the messages that a consumer is meant to receive. *Hot path.*
+//! Counts what happens to the messages that a consumer is meant to receive. It also tracks *lost
+//! work*: messages that a client should have processed, but never will. *Hot path.*
 //!
 //! Invariants
 //! - Each such message has ended in exactly one way, is pending, or is waiting for delivery.
-//! - A loss is stored immediately, or within [`SAVED_EVERY`] if the previous one was stored just
-//!   before.
+//! - A loss is saved immediately, unless the last save was less than [`SAVE_INTERVAL`] ago. It is
+//!   then saved when that interval ends.
 
 use crate::advisory::Event;
 use crate::consumer::Moment;
@@ -27,6 +28,7 @@ const WITH_WORKERS_MAX: usize = 1024;
 pub(in crate::consumer) enum Ending {
     Acknowledged,
     Terminated,
+    /// The message reached `max_deliver`.
     GivenUp,
     Removed(Cause),
 }
@@ -54,6 +56,7 @@ pub(in crate::consumer) struct Ledger {
     terminated: u64,
     given_up: u64,
     removed: ByCause,
+    /// The messages that a reset or a filter change has skipped.
     skipped: u64,
     deliveries: u64,
     redeliveries: u64,
@@ -66,7 +69,7 @@ struct Lost {
     work: LostWork,
     /// When `work` must be saved, if it has changed.
     save_at: Option<Now>,
-    /// The previous value of `save_at`.
+    /// When the last save was due.
     saved_at: Option<Now>,
     /// The latest cause, and the number of lost messages not yet reported in an advisory.
     untold: Option<(Cause, u64)>,
@@ -144,8 +147,8 @@ impl Ledger {
         self.recount
     }
 
-    /// Starts a recount, which [`Ledger::end_recount`] finishes. Before the first count there is
-    /// nothing to compare with.
+    /// Starts a recount, which [`Ledger::finish_recount`] finishes. Does nothing while the initial
+    /// count is still running, because there is no earlier total to compare with.
     pub(in crate::consumer) fn begin_recount(&mut self, why: Recount) {
         if self.recount != Some(Recount::First) {
             self.recount = Some(why);
@@ -173,7 +176,7 @@ impl Ledger {
 
 /// Lost work.
 impl Ledger {
-    /// Records messages, which are already counted elsewhere, as lost work.
+    /// Records `count` messages as lost work. The caller counts their disposition separately.
     #[cold]
     pub(in crate::consumer) fn lose(&mut self, cause: Cause, count: u64, time: Moment) {
         let lost = self.lost.get_or_insert_default();
@@ -184,7 +187,8 @@ impl Ledger {
             None => lost.unrecorded.push((cause, count)),
         }
 
-        // Each message that reaches `max_deliver` gets its own advisory.
+        // Each message that reaches `max_deliver` gets its own advisory, so it is left out of the
+        // advisory about lost work.
         if cause != Cause::MaxDeliver {
             let before = lost.untold.map_or(0, |(_, count)| count);
             lost.untold = Some((cause, before + count));

@@ -1,8 +1,8 @@
 //! The consumer state that survives a restart: the ack floor, the pending and given-up messages,
-//! and the keys. *Hot path.*
+//! and the keys of per-key ordering. *Hot path.*
 //!
-//! The fields are private, and every method that changes one also schedules a record. A caller
-//! therefore cannot change the progress and forget to persist it.
+//! The fields are private, and every method that changes one also schedules a *record*: a write of
+//! the progress to the log. A caller therefore cannot change the progress and forget to persist it.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -175,6 +175,7 @@ impl Progress {
             Some(deliveries) => {
                 let before = self.pending.len();
                 (self.pending).delivered(sequence, consumer_sequence, deliveries, now, &self.waits);
+                // The pending set did not grow, so the message was already in it.
                 if self.pending.len() == before {
                     self.ledger.delivered_again();
                 }
@@ -192,8 +193,8 @@ impl Progress {
         self.ledger.delivered_before_start();
     }
 
-    /// Records the delivery of a displaced message's copy. The message counts as removed, and needs
-    /// no ack.
+    /// Records the delivery of a copy of a message that a newer one has displaced from the stream.
+    /// The message counts as removed, and needs no ack.
     pub(super) fn note_copy(&mut self, sequence: Sequence, now: Now) {
         self.advance(1, sequence, now);
         self.follow_deliveries();
@@ -206,7 +207,8 @@ impl Progress {
         }
     }
 
-    /// Records a batch of first deliveries that need acks. The first `late` of them were deferred.
+    /// Records a batch of first deliveries that need acks. The first `deferred_count` of them had
+    /// been deferred by per-key ordering, so they may be out of stream order.
     #[inline]
     pub(super) fn record_batch(&mut self, sequences: &Sequences, count: u64, late: u64, now: Now) {
         let mut consumer_sequence = self.delivered.consumer_sequence + 1;
@@ -267,8 +269,9 @@ impl Progress {
         self.pending.deliver_first_again(max);
     }
 
-    /// Undoes a delivery that reached no client, so that it does not count. This needs a record: if
-    /// it was the last allowed delivery, the next leader would give the message up.
+    /// Undoes a delivery that reached no client, so that it does not count. This needs a record:
+    /// otherwise, if it was the last allowed delivery, the next leader would give up on the
+    /// message.
     pub(super) fn undo_delivery(&mut self, sequence: Sequence, now: Now) {
         self.pending.undelivered(sequence);
         self.recorder.changed_urgently(now);

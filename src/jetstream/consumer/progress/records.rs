@@ -1,4 +1,5 @@
-//! Decides when a consumer's progress is written to the log, and builds the records. *Both paths.*
+//! Decides when a consumer's progress is written to the log, and builds the records. Used on both
+//! the hot path and the control path.
 //!
 //! Most records piggyback on a write that happens anyway. A consumer requests its own write only
 //! when a client is waiting for an ack confirmation, or when the last record is old. Messages whose
@@ -48,14 +49,14 @@ impl Origin {
         u64::try_from(date / NANOS_PER_MILLI).unwrap_or(0)
     }
 
-    /// The inverse of `date`.
+    /// The inverse of `to_wall_millis`.
     fn nanos(self, date: u64) -> i64 {
         let nanos = i128::from(date) * NANOS_PER_MILLI - self.0;
         i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
     }
 
     /// Returns a function that converts a pending message for a record. It caches the last
-    /// converted time, which the messages of one slice share.
+    /// converted time, which the messages of one delivery batch share.
     fn noting(self) -> impl FnMut(&Unacked) -> Delivered {
         let mut last = (None, SavedWait::Unknown);
         move |entry| {
@@ -80,6 +81,7 @@ pub(in crate::consumer) enum Record {
     Change(Vec<u8>),
 }
 
+/// Maximum time for which a change waits for its record.
 const EVERY: Duration = Duration::from_millis(100);
 
 /// Maximum number of deliveries in one record. Encoding this many takes a fraction of a
@@ -190,7 +192,9 @@ impl Progress {
     /// Returns the deadline for the next record.
     #[inline]
     pub(in crate::consumer) fn record_due(&self, cursor: &Cursor) -> Option<Now> {
-        // After a crash, the remaining settled messages would never be released.
+        // Write no record while a cumulative ack is only partly applied: after a crash, its
+        // remaining messages would never be released. Also wait until the cursor has resolved its
+        // start position.
         if self.first_settled().is_some() || !cursor.is_placed() {
             return None;
         }
@@ -205,7 +209,8 @@ impl Progress {
 
     /// Returns the next record, if anything has changed since the last one.
     pub(in crate::consumer) fn take_record(&mut self, cursor: &Cursor) -> Option<Record> {
-        // Without a record, a restart resolves the start of the deliver policy again.
+        // Write no record before the cursor has resolved the start of the deliver policy. Without a
+        // record, a restart resolves it again.
         self.recorder.due.take_if(|_| cursor.is_placed())?;
         Some(if std::mem::take(&mut self.recorder.is_whole) {
             Record::Whole(self.whole_state(cursor))
@@ -284,7 +289,8 @@ impl Progress {
             (self.pending).restore(*sequence, first, delivered.deliveries, wait, may_be_late);
         }
         self.pending.sort(&self.waits);
-        // No client has these messages, so later ones must not overtake them.
+        // A delivery count of 0 means that the delivery was undone. No client has these messages,
+        // so queue them now, before later ones can overtake them.
         for (sequence, _) in state.pending.iter().filter(|(_, it)| it.deliveries == 0) {
             self.pending.queue_redelivery(*sequence);
         }

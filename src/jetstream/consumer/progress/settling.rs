@@ -1,4 +1,5 @@
-//! The ways in which a message stops being pending, and the resulting ack floor. *Hot path.*
+//! The ways in which a message stops being pending (is *settled*), and the resulting ack floor.
+//! *Hot path.*
 
 use super::Ending;
 use super::Progress;
@@ -11,7 +12,8 @@ use trunkline_log::Sequence;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::consumer) enum Worker {
     IsDone,
-    /// The message keeps its key busy until the worker responds or the ack wait expires.
+    /// With per-key ordering, the message keeps its key busy until the worker responds or the ack
+    /// wait expires.
     MayGoOn,
 }
 
@@ -73,7 +75,8 @@ impl Progress {
     }
 
     /// The second half of `settle`. Returns the first and last sequence of the range. With per-key
-    /// ordering, moving the floor takes several searches, so it only moves if `is_last`.
+    /// ordering, moving the floor takes several searches, so the floor only moves for the last
+    /// range of a batch (`is_last`).
     #[inline]
     pub(in crate::consumer) fn settle_range(
         &mut self,
@@ -124,8 +127,8 @@ impl Progress {
         first.filter(|first| *first <= self.floor.stream_sequence)
     }
 
-    /// Removes the message that `first_settled` returns. The record of the ack floor covers this
-    /// change.
+    /// Removes the message that `first_settled` returns. This needs no record of its own, because
+    /// the saved ack floor implies it.
     #[inline]
     pub(in crate::consumer) fn drop_first_settled(&mut self) -> Option<Sequence> {
         let first = self.first_settled()?;
@@ -182,7 +185,7 @@ impl Progress {
     }
 
     /// Updates the ack floor and the next record after these messages have left the pending set.
-    /// Call [`Progress::move_floor_of_keys`] after the last range.
+    /// Call [`Progress::update_floor_if_keyed`] after the last range.
     #[inline]
     fn record_settled(&mut self, first: Sequence, last: Sequence, are_known: bool, now: Now) {
         if let Some(keys) = &mut self.keys {
@@ -208,7 +211,8 @@ impl Progress {
         }
     }
 
-    /// Moves the floor to just below the first pending or deferred message.
+    /// Moves the floor to just below the first pending message, or the first one that per-key
+    /// ordering has deferred.
     pub(super) fn move_floor(&mut self) {
         if let Some(keys) = &self.keys {
             self.floor = self.floor_in_order(keys);

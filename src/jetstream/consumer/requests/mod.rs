@@ -1,8 +1,9 @@
 //! The queue of pull requests that are waiting for messages. *Hot path.*
 //!
-//! Requests are served round-robin: each message goes to the request at the head, which then moves
-//! to the back. With priorities there is one queue (a *line*) per priority, and the first non-empty
-//! one is served. With pinning, the first line holds the pinned client's requests.
+//! A *slice* is one bounded run of the consumer's delivery loop. Requests are served round-robin:
+//! each message goes to the request at the head, which then moves to the back. With priorities
+//! there is one queue per priority, and the first non-empty one is served. With pinning, the first
+//! queue holds the pinned client's requests.
 //!
 //! Invariants
 //! - A request ends with a status, with its last message, or silently when its reply subject no
@@ -47,12 +48,12 @@ pub trait Interest {
         true
     }
 
-    /// Like [`Interest::exists`], in the system account.
+    /// Like [`Interest::exists`], but in the system account.
     fn exists_in_system(&mut self, _subject: &[u8]) -> bool {
         false
     }
 
-    /// Like [`Interest::has_receiver`], in the system account and without a queue group.
+    /// Like [`Interest::has_receiver`], but in the system account and without a queue group.
     fn has_system_receiver(&mut self, _subject: &[u8]) -> bool {
         false
     }
@@ -79,7 +80,7 @@ pub(super) struct Request {
     /// The thresholds of the overflow policy. Zero means none.
     min_pending: i64,
     min_ack_pending: i64,
-    /// The line that the request uses if the consumer has priorities.
+    /// The queue that the request uses if the consumer has priorities.
     priority: u8,
     line: u8,
     /// The request's key in `wakes`. It is never later than the request's next deadline.
@@ -128,7 +129,7 @@ const IMPATIENT: usize = 1;
 const NO_PRIORITY: u8 = 10;
 const LINES: usize = NO_PRIORITY as usize + 1;
 
-/// The line of requests that carry a pin ID. Those without one are in the next line.
+/// The queue of requests that carry a pin ID. Those without one are in the next queue.
 const PINNED: usize = 0;
 
 /// Maximum number of waiting requests per consumer. Scanning this many takes a fraction of a
@@ -210,7 +211,7 @@ impl Request {
     }
 }
 
-/// Returns the line in which a request waits.
+/// Returns the queue in which a request waits.
 fn line_of(policy: PriorityPolicy, priority: u8, has_pin: bool) -> u8 {
     match policy {
         PriorityPolicy::PinnedClient => u8::from(!has_pin),
@@ -298,7 +299,7 @@ impl Requests {
         self.len() >= self.len_max || self.reply_bytes > REPLY_BYTES_MAX
     }
 
-    /// Appends a request to its line.
+    /// Appends a request to its queue.
     pub(super) fn add(&mut self, request: &PullRequest, reply: ReplySubject, now: Now) {
         let after = |nanos: i64| match nanos {
             ..=0 => Now::NEVER,
@@ -352,9 +353,9 @@ impl Requests {
     /// Picks the request that gets the next message. Requests that end during the search are added
     /// to `ended`.
     ///
-    /// `size` is the message's size as the client sees it, and `pending` includes the message.
-    /// `steps` is the number of requests that this slice may still examine. On [`Rest::More`], the
-    /// search continues in the next slice.
+    /// `size` is the message's size as the client sees it, and `pending` is the number of
+    /// undelivered messages, including this one. `budget` is the number of requests that this slice
+    /// may still examine. On [`RunState::MoreWork`], the search continues in the next slice.
     pub(super) fn choose(
         &mut self,
         size: i64,
@@ -441,12 +442,13 @@ impl Requests {
         }
     }
 
-    /// Deducts a message from a request, which then ends or moves to the back of its line.
+    /// Deducts a message from a request, which then ends or moves to the back of its queue.
     fn count_message(&mut self, key: u32, size: i64, ended: &mut Vec<Ended>) {
         let request = &mut self.entries[key];
         let wanted = request.wanted();
         let has_limit = request.bytes > 0;
         request.bytes -= if has_limit { size } else { 0 };
+        // The byte limit is used up, so make this the request's last message.
         if has_limit && request.bytes == 0 {
             request.messages = 1;
         }
@@ -466,8 +468,8 @@ impl Requests {
     }
 
     /// Silently drops the request with this reply subject, after a message failed to reach its
-    /// client. The subject may appear to have a subscriber, as an import without a service does,
-    /// and the request would then get the same message forever.
+    /// client. The subject may still appear to have a subscriber, for example through an import
+    /// that has no service behind it. If the request stayed, it would get the same message forever.
     pub(super) fn give_up(&mut self, reply: &[u8]) {
         let mut lines = self.lines.iter().flat_map(|line| line.iter(&self.entries));
         let key = lines.find(|key| *self.entries[*key].reply == *reply);
@@ -501,8 +503,8 @@ impl Requests {
 
     /// Ends the expired requests, and adds the reply subjects of due heartbeats to `heartbeats`.
     ///
-    /// `is_full` means that the limit on pending acks is reached. No-wait requests then end when
-    /// the next timer of any request fires, as in nats-server.
+    /// `is_at_max_ack_pending` means that the limit on pending acks is reached. No-wait requests
+    /// then end when the next timer of any request fires, as in nats-server.
     pub(super) fn wake(
         &mut self,
         now: Now,
@@ -619,7 +621,7 @@ impl Requests {
         self.wakes.insert((request.wake, key));
     }
 
-    /// Moves a request to the back of its line.
+    /// Moves a request to the back of its queue.
     fn requeue(&mut self, key: u32) {
         let line = usize::from(self.entries[key].line);
         self.lines[line].remove(&mut self.entries, key);

@@ -1,8 +1,10 @@
-//! Distributes a batch of messages round-robin among the requests of the first line. *Hot path.*
+//! Distributes a batch of messages round-robin among the pull requests of the first non-empty
+//! queue. *Hot path.*
 //!
 //! The result is the same as calling [`Requests::choose`] and [`Requests::serve`] for each message.
-//! But a request is only examined for its first message, and the line is rotated once, at the end.
-//! A round stops before a request that must end or be skipped, and after one that is complete.
+//! But a request's eligibility is only checked for its first message, and the queue is rotated
+//! once, at the end. A round stops before a request that must end or be skipped, and after one that
+//! is complete.
 
 use super::{Ended, Interest, PINNED, ReplySubject, Requests};
 use crate::consumer::delivery::Recipients;
@@ -18,9 +20,9 @@ pub(in crate::consumer) struct Round<'a> {
     line: usize,
     /// The request that gets the next message.
     key: u32,
-    /// The number of requests that have received a message. They are at the front of the line.
+    /// The number of requests that have received a message. They are at the front of the queue.
     members: usize,
-    /// Whether every request in the line has received a message.
+    /// Whether every request in the queue has received a message.
     has_all: bool,
     /// The number of messages delivered that did not complete their request.
     taken: u64,
@@ -81,7 +83,8 @@ impl Round<'_> {
     fn admit(&mut self, size: i64, interest: &mut dyn Interest) -> bool {
         let requests = &mut *self.requests;
         let request = &mut requests.entries[self.key];
-        // A request with overflow thresholds must check the counts for each message.
+        // A request with overflow thresholds cannot join a round, because the consumer's counts
+        // must be checked against them for each message.
         let takes_part = request.expires > self.now
             && !request.has_conditions()
             && !request.is_too_small_for(size)
@@ -109,6 +112,7 @@ impl Round<'_> {
             }
         };
         requests.wanted -= u128::from(self.taken);
+        // Rotate the queue until the current request is at its front.
         while let Some(first) = requests.lines[self.line].first()
             && first != self.key
         {

@@ -1,5 +1,5 @@
-//! Builds responses that need stats from several hosts: stream lists and account info. Other
-//! requests proceed in the meantime. *Control path.*
+//! Builds responses that need stats from several hosts (each runs the account's streams on one
+//! shard): stream lists and account info. Other requests proceed in the meantime. *Control path.*
 
 use super::Front;
 use crate::api::{ApiCounts, Call, Page};
@@ -14,7 +14,7 @@ use trunkline_base::ids::ShardId;
 #[derive(Debug)]
 pub(super) struct Gathering {
     request: Forwarded,
-    /// `None` for an account info request.
+    /// The page of a list request. `None` for an account info request.
     page: Option<Page>,
     /// Number of hosts that have not responded yet.
     awaited: usize,

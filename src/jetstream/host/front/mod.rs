@@ -1,13 +1,15 @@
-//! An account's front, which receives its API requests and owns its catalog. *Control path.*
+//! An account's frontend, which receives its API requests and owns its catalog (the list of its
+//! streams). *Control path.*
 //!
-//! The front responds to requests that need no stream, forwards a request about one stream to that
-//! stream's host, and gathers lists from all hosts.
+//! The frontend responds to requests that need no stream, forwards a request about one stream to
+//! that stream's host, and gathers lists from all hosts. A *host* runs the account's streams on one
+//! shard.
 //!
 //! Invariants
 //! - Requests are decided in arrival order. While a host has not confirmed a change, later requests
 //!   wait. A confirmation never waits for the disk or for a stream to load.
 //! - The catalog decides about a stream only after opening its files has succeeded or failed. Until
-//!   then, such requests wait at the host. Only a deletion does not need open files.
+//!   then, requests about that stream wait at the host. Only a deletion does not need open files.
 
 mod gathering;
 mod sharing;
@@ -52,9 +54,9 @@ pub(super) struct Front {
     unconfirmed: Option<Unconfirmed>,
     gatherings: BTreeMap<u64, Gathering>,
     last_gathering: u64,
-    /// Bytes of forwarded requests that the hosts have not reported as received yet.
+    /// Bytes of forwarded requests that the hosts have not acknowledged as received yet.
     forwarded_bytes: usize,
-    /// Requests that arrived while the front was blocked.
+    /// Requests that arrived while the frontend was blocked.
     waiting: Backlog<Waiting>,
     /// Streams that are ready to move, each with its name and target shard.
     moves: VecDeque<(StreamId, String, ShardId)>,
@@ -66,7 +68,7 @@ pub(super) struct Front {
     is_unlisted: bool,
 }
 
-/// The purpose of one of the front's subscriptions.
+/// The purpose of one of the frontend's subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
     Requests,
@@ -102,13 +104,15 @@ pub(super) const REQUESTS: [&str; 7] = [
     "CONSUMER.LEADER.*.*.*",
 ];
 
-/// Maximum bytes of requests in flight to hosts. It exceeds one `TAKEN_STEP` for every shard.
+/// Maximum bytes of requests in flight to hosts. It exceeds `RECEIVED_REPORT_BYTES` times the
+/// number of shards, so some host reports receipt before this limit is reached.
 const FORWARDED_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of concurrent gatherings.
+/// Maximum number of concurrent queries for the hosts' stats.
 const GATHERINGS_MAX: usize = 1024;
-/// Maximum number of queued moves. The hosts soon give up on any further ones.
+/// Maximum number of queued moves. Further move requests are dropped, and their hosts soon give up
+/// on them.
 const MOVES_MAX: usize = 256;
-/// Maximum number of queued requests handled in one slice.
+/// Maximum number of queued requests handled in one call to `run`.
 const REQUESTS_A_SLICE: usize = 64;
 
 const UNLISTED: &str = "the directory of its account cannot be read";
@@ -144,7 +148,7 @@ impl Front {
         }
     }
 
-    /// Handles a message for one of the front's subscriptions.
+    /// Handles a message for one of the frontend's subscriptions.
     pub(super) fn take(
         &mut self,
         id: InterestId,
@@ -215,7 +219,8 @@ impl Front {
             && !self.is_held_up()
     }
 
-    /// Handles a slice of the queued requests, and then one move.
+    /// Cleans up one failed restore, handles a bounded number of queued requests, and then starts
+    /// one move.
     pub(super) fn run(&mut self) {
         if !self.is_held_up()
             && let Some((id, name)) = self.given_up.pop()
@@ -332,7 +337,8 @@ impl Front {
             return self.decide(call, request);
         };
         let needs_files = call.handler() == Handler::Catalog && call.kind != Kind::StreamDelete;
-        // A request follows earlier ones to the host, so that it does not overtake them.
+        // If earlier requests are waiting at the host, this one is sent there too, so that it does
+        // not overtake them.
         let must_wait = placed.requests_away > 0 || (needs_files && !placed.is_open);
         if must_wait && !has_waited {
             if let Some(placed) = self.placement.get_mut(call.stream, placed.id) {
@@ -406,7 +412,7 @@ impl Front {
         self.outbox.push_back((stream.host, message));
     }
 
-    /// Orders the deletion of a stream that the catalog has already removed.
+    /// Asks the host to delete a stream that the catalog has already removed.
     fn delete(&mut self, name: &str, request: Option<Forwarded>) {
         let placed = self.placed(name);
         self.placement.remove(name);

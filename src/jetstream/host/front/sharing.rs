@@ -1,9 +1,10 @@
 //! Decides which streams share their direct gets with a mirror, on a standalone server. *Control
 //! path.*
 //!
-//! A mirror serves its origin's direct gets in a queue group. If the origin is external, a local
-//! stream may have the same name. That stream must join the group, or both would respond. Other
-//! streams stay out of the group, because routing to a queue group costs more.
+//! A mirror serves the direct gets of its origin (the mirrored stream) in a queue group. If the
+//! origin is external (in another account or domain), a local stream may have the same name. That
+//! stream must join the group, or both would respond. Other streams stay out of the group, because
+//! routing to a queue group costs more.
 
 use super::{Front, Unconfirmed};
 use crate::host::messages::ToHost;
@@ -11,7 +12,8 @@ use crate::ids::StreamId;
 use trunkline_base::ids::ShardId;
 
 impl Front {
-    /// Records that a mirror starts or stops serving direct gets for an external origin.
+    /// Records that a mirror starts serving direct gets for an external origin, or that it stops if
+    /// `origin` is `None`.
     pub(super) fn note_sharing_mirror(
         &mut self,
         mirror: (ShardId, StreamId),
@@ -29,7 +31,7 @@ impl Front {
         }
     }
 
-    /// Handles a stream's arrival at a host, where it starts outside the queue group.
+    /// Handles a stream's arrival on a shard, where the stream starts outside the queue group.
     pub(super) fn review_sharing(&mut self, name: &str) {
         if self.has_sharing_mirror(name) {
             self.send_sharing_update(name);

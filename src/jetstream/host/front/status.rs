@@ -21,6 +21,8 @@ impl Front {
         self.adopt(listed.entry, id, listed.host, outage)
     }
 
+    /// Adds a stream that is not open yet to the catalog and the placement. With an `outage`, the
+    /// stream is offline for that reason.
     fn adopt(
         &mut self,
         entry: Entry,
@@ -47,7 +49,8 @@ impl Front {
         self.interests.set(Purpose::Unlisted, patterns);
     }
 
-    /// Handles a host's report that a stream has opened or failed.
+    /// Handles a report from a host (which runs the account's streams on one shard) that a stream
+    /// has opened or failed.
     pub(super) fn note_status(&mut self, host: ShardId, status: Status) {
         let Status {
             id,
@@ -61,7 +64,8 @@ impl Front {
         let is_misnamed = entry.config.name != name;
         let Some(placed) = self.placement.get_mut(&name, id) else {
             if outage.is_some() && !is_misnamed {
-                // A purge could not remove the stream's files while the account had no JetStream.
+                // The stream is unknown: a purge could not remove its files while the account had
+                // no JetStream. Register it as offline.
                 let _ = self.adopt(entry, id, host, outage);
             }
             return;
@@ -72,6 +76,7 @@ impl Front {
             None => self.note_open(&name, entry),
             Some(why) => {
                 self.catalog.set_offline(&name, why);
+                // The files hold a stream with a different name. Adopt that name if it is free.
                 if is_misnamed && is_unused && self.catalog.entry(&entry.config.name).is_none() {
                     self.catalog.remove(&name);
                     self.placement.remove(&name);
@@ -84,8 +89,8 @@ impl Front {
         }
     }
 
-    /// Updates the catalog's entry from the opened files. Until now it only had what was known
-    /// without them.
+    /// Updates the catalog's entry from the opened files. Until now, the entry only held what was
+    /// known before they were opened.
     fn note_open(&mut self, name: &str, entry: Entry) {
         let was_offline = self.catalog.offline().contains_key(name);
         if !was_offline && self.catalog.entry(name) == Some(&entry) {
@@ -121,8 +126,8 @@ impl Front {
         }
     }
 
-    /// The offline streams, each with a description in the form of a sentence's predicate. The
-    /// empty name stands for unknown streams.
+    /// The offline streams, each with text to follow its name in a message. The empty name stands
+    /// for unknown streams.
     pub(in crate::host) fn offline_streams(&self) -> impl Iterator<Item = (&str, String)> {
         let unlisted = self.is_unlisted.then_some(("", UNLISTED));
         let known = self.catalog.offline().iter();

@@ -1,7 +1,9 @@
 //! Tracks an account's usage in a cluster, and how much of its limits remains. *Hot path.*
 //!
-//! A host counts the streams that it leads, and the coordinator reports the usage of all others. An
-//! untiered limit counts every replica. A tier counts one replica of each of its own streams.
+//! A host (the part that runs the account's streams on one shard) counts the streams that it leads.
+//! The server's coordinator reports the usage of all others. A *tier* is the set of streams with
+//! the same replica count. An untiered limit counts every replica. A tier's limit counts one
+//! replica of each stream in that tier.
 
 use super::{ClusterContext, Replicas, StreamReplica};
 use crate::api::ApiCounts;
@@ -27,6 +29,7 @@ pub(super) struct Accounts {
     told_requests: ApiCounts,
 }
 
+/// How long changes in usage are batched before they are reported to the coordinator.
 const TELL_AFTER: Duration = Duration::from_millis(100);
 
 impl Accounts {
@@ -45,7 +48,7 @@ impl Accounts {
         })
     }
 
-    /// Accounts for a stream that has arrived from another host. `all` is the account's usage as
+    /// Accounts for a stream that has arrived from another host. `total` is the account's usage as
     /// that host knew it.
     pub(super) fn take_over(
         &mut self,

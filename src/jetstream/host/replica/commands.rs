@@ -1,4 +1,5 @@
-//! Handles the coordinator's commands, which start and remove local replicas. *Control path.*
+//! Handles the commands of the server's coordinator, which start and remove local replicas as the
+//! cluster's catalog requires. *Control path.*
 
 use super::{ClusterContext, Lead, Replicas, Stage, StreamReplica};
 use crate::advisory::{Action, Advisory};
@@ -166,8 +167,8 @@ impl Replicas {
         }
     }
 
-    /// Creates a stream that has no files on this server. `member` is the id that has already been
-    /// admitted, if any.
+    /// Creates a stream that has no files on this server. `member_id` is set if the Raft group has
+    /// already admitted the new replica under that id.
     pub(in crate::host) fn create(
         &mut self,
         streams: &mut StreamTable,
@@ -295,6 +296,7 @@ impl Replicas {
         }
     }
 
+    /// Subscribes to the Raft messages for a new replica, and starts running it.
     pub(super) fn attach(
         &mut self,
         context: &mut HostContext,
@@ -310,6 +312,7 @@ impl Replicas {
         context
             .interests
             .set_in(InterestKind::System, (key, Role::Frames), &[subject]);
+        // `true` means that the replica has arrived on this host.
         let placed = (replica.assignment.number, true);
         context.cluster_mut().placed.push_back(placed);
         self.insert(key, replica);
@@ -318,8 +321,8 @@ impl Replicas {
         self.scrub.begin(now);
     }
 
-    /// Removes a replica's files. If `rebirth` is set, a new replica with that member id replaces
-    /// it.
+    /// Removes a replica's files. If `replacement_id` is set, a new replica with that member id
+    /// replaces it.
     pub(in crate::host) fn end(
         &mut self,
         streams: &mut StreamTable,
@@ -419,7 +422,7 @@ impl StreamReplica {
     }
 }
 
-/// Returns `None` for a memory stream.
+/// Creates the on-disk Raft log of a replica. Returns `None` for a memory stream.
 pub(super) fn new_raft_log(stream: &Assignment) -> Option<RaftLog> {
     (stream.config.storage == Storage::File).then(|| RaftLog::new(stream.number))
 }
@@ -427,6 +430,7 @@ pub(super) fn new_raft_log(stream: &Assignment) -> Option<RaftLog> {
 impl ClusterContext {
     fn report_removal(&mut self, number: u64) {
         self.defined.remove(&number);
+        // `false` means that the replica has left this host.
         self.placed.push_back((number, false));
         self.news.push_back(HostEvent::Removed(number));
     }

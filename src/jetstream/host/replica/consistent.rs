@@ -1,13 +1,14 @@
 //! Serves the direct gets of a stream with consistent reads. *Hot path* of such streams.
 //!
-//! Each get waits for a read index round that starts after the get has arrived. The replica
-//! responds once it has applied the entries up to that round's index. One round serves all waiting
-//! gets. The gets stay queued across a leader change, so a failover only delays them.
+//! Each get waits for a round of Raft's ReadIndex protocol that starts after the get has arrived.
+//! The replica responds once it has applied the entries up to that round's index. One round serves
+//! all waiting gets. The gets stay queued across a leader change, so a failover only delays them.
 //!
 //! Invariants
 //! - A get is served from a log that has every change committed before the get arrived.
-//! - Every get receives a response or an error within [`WAIT_MAX`].
-//! - `ClusterContext::waiting_gets_bytes` is the total size of all of a host's queues.
+//! - Every get receives a response or an error within [`GET_TIMEOUT`].
+//! - `ClusterContext::waiting_gets_bytes` is the total size of the queues of all of the account's
+//!   replicas on this shard.
 
 use super::{Stage, StreamReplica};
 use crate::consumer::Interest;
@@ -30,15 +31,17 @@ pub(super) struct ConsistentGets {
     bytes: usize,
     /// The number of the first waiting get.
     first: u64,
-    /// The member whose rounds the gets are waiting for.
+    /// The identity of the Raft member that started the rounds. If it changes, the rounds are
+    /// discarded.
     member: Option<Identity>,
-    /// The rounds in flight, and the read indexes of completed rounds. Each covers the gets before
-    /// the number that it is paired with.
+    /// The rounds in flight, as (round, end) pairs. `read_indexes` holds the completed rounds, as
+    /// (read index, end) pairs. Each pair covers the gets whose numbers are below `end`.
     rounds: VecDeque<(u64, u64)>,
     indexes: VecDeque<(u64, u64)>,
 }
 
-/// Uses neither 503, which clients treat as "no responders", nor 404, which means a missing key.
+/// The response to a get that cannot be confirmed. It uses neither 503, which clients treat as "no
+/// responders", nor 404, which means a missing key.
 const UNCONFIRMED: &[u8] = b"NATS/1.0 500 Read Not Confirmed By A Majority\r\n\r\n";
 
 /// Maximum wait of a get. It outlasts a short pause of a server, and ends before a client times
@@ -135,15 +138,16 @@ impl StreamReplica {
         self.consistent_gets.as_ref().map_or(0, |gets| gets.bytes)
     }
 
-    /// The weight of the waiting gets for backpressure on clients that send a burst of them.
+    /// The size of the waiting gets, weighted for backpressure. It slows down clients that send a
+    /// burst of gets.
     #[inline]
     pub(in crate::host) fn awaited_read_bytes(&self) -> u64 {
         let gets = self.consistent_gets.as_ref();
         gets.map_or(0, |gets| read_bytes_of_gets(gets.waiting.len()))
     }
 
-    /// Serves one slice of the waiting gets. Must run before the group's frames are sent. Returns
-    /// the next time at which there is work, unless an event arrives first.
+    /// Serves a bounded number of the waiting gets. Must run before the group's Raft messages are
+    /// sent. Returns the next time at which there is work, unless an event arrives first.
     #[inline]
     pub(super) fn run_consistent_gets(
         &mut self,
@@ -171,8 +175,8 @@ impl StreamReplica {
         let is_member = matches!(self.stage, Stage::Member) && !self.is_abandoned;
         let mut round_at = Now::NEVER;
         let mut lacks_majority = false;
-        // A partly applied snapshot is not a state that the stream ever had. Only a later index
-        // covers all of it.
+        // A replica that is receiving a snapshot requests no read index. A partly applied snapshot
+        // is not a state that the stream ever had, and only a later index covers all of it.
         match (self.member.as_mut()).filter(|it| is_member && !it.is_receiving()) {
             Some(replica) => {
                 gets.follow_rounds(&mut replica.group, now);
@@ -228,12 +232,13 @@ impl StreamReplica {
         if !log.is_leading() {
             return Some(log.applied().index);
         }
-        // A leader's log applies no entries, so its applied index omits the group's own entries.
+        // A leader's log applies no entries, so its applied index omits the entries that Raft
+        // itself creates. Use the commit index instead.
         (group.is_leader() && group.term() == self.lead.term).then(|| group.committed())
     }
 
-    /// Rejects the waiting gets because the replica is being removed. Clients mistake "no
-    /// responders" for neither a value nor a missing key.
+    /// Rejects the waiting gets because the replica is being removed. The status is "no
+    /// responders", which clients cannot mistake for a value or a missing key.
     pub(super) fn refuse_consistent_gets(&mut self, context: &mut HostContext) {
         if let Some(gets) = self.consistent_gets.take() {
             context.cluster_mut().waiting_gets_bytes -= gets.bytes;

@@ -1,4 +1,5 @@
-//! The state of a host that all of its replicas share. *Hot path.*
+//! The state shared by all replicas of a host (the part that runs an account's streams on one
+//! shard). *Hot path.*
 
 use super::accounting::Accounts;
 use super::definitions::Defined;
@@ -19,12 +20,12 @@ pub(in crate::host) struct ClusterContext {
     pub(in crate::host) account: AccountId,
     /// Empty until the coordinator has registered the host.
     pub(super) known_peers: Arc<Peers>,
-    /// Events for the coordinator.
+    /// Events for the server's coordinator, which keeps the server in the cluster.
     pub(in crate::host) news: VecDeque<HostEvent>,
     /// Messages to publish in the system account, as subject and payload.
     pub(in crate::host) messages: VecDeque<(String, Vec<u8>)>,
     pub(in crate::host) for_leaders: VecDeque<ForLeader>,
-    /// Outgoing frames, each with its destination server.
+    /// Outgoing Raft messages, each with its destination server.
     pub(super) frames: VecDeque<(Peer, Address, Frame)>,
     /// The streams whose replicas have arrived on this host (`true`) or have left it.
     pub(super) placed: VecDeque<(u64, bool)>,

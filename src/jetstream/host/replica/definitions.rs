@@ -1,8 +1,9 @@
-//! Keeps the catalog's copy of a stream's consumer definitions up to date. *Control path.*
+//! Keeps the copy of a stream's consumer definitions in the catalog (the replicated state of the
+//! meta group) up to date. *Control path.*
 //!
-//! The leader compares the two whenever a consumer or the catalog changes, and resends any
-//! difference until the catalog reflects it. This also corrects anything that a deposed leader has
-//! sent.
+//! The stream's leader compares its own definitions with that copy whenever a consumer or the
+//! catalog changes, and resends any difference until the catalog reflects it. This also corrects
+//! anything that a deposed leader has sent.
 //!
 //! Invariant: a stream takes definitions from the catalog only when it starts without any data.
 //! From then on its own log is authoritative, except for a consumer that was deleted while the
@@ -28,6 +29,7 @@ pub(super) struct Defined {
     comparison: Option<Box<Comparison>>,
 }
 
+/// The progress of comparing a stream's consumers with the catalog's definitions.
 #[derive(Debug, Default)]
 struct Comparison {
     /// The consumers that may differ. They are compared round-robin, starting after `last`.
@@ -40,7 +42,8 @@ struct Comparison {
     unanswered_since: Option<Now>,
 }
 
-/// Maximum number of consumers compared in one slice, and the size at which a message is cut off.
+/// Maximum number of consumers compared in one call, and the size at which a message to the meta
+/// leader is considered full.
 const COMPARED_A_SLICE: usize = 64;
 const MESSAGE_BYTES: usize = 128 << 10;
 /// Clients stop waiting for a catalog that has been unresponsive for this long, because a running
@@ -82,7 +85,8 @@ impl ClusterContext {
 }
 
 impl HostContext {
-    /// Creates the consumers that the catalog knows on a stream without data.
+    /// On a stream that starts without data, creates the consumers that the catalog has definitions
+    /// for.
     pub(super) fn restore_definitions(&self, slot: &mut StreamSlot) {
         let defined = self.cluster().defined.get(&slot.id.0);
         if let Some((defined, stream)) = defined.zip(slot.recovered_stream()) {
@@ -96,7 +100,7 @@ impl HostContext {
 }
 
 impl StreamReplica {
-    /// Runs one slice of the comparison. Returns when to run next.
+    /// Runs a bounded part of the comparison. Returns when to run next.
     pub(super) fn compare_definitions(&self, view: &mut StreamView<'_>) -> Now {
         let slot = &mut *view.slot;
         let now = view.context.responder.time.now;
@@ -179,6 +183,7 @@ impl StreamReplica {
 }
 
 impl Comparison {
+    /// Removes the next unchecked consumer after `last_checked`, wrapping around.
     fn take_next(&mut self) -> String {
         let behind = (Bound::Excluded(&*self.last), Bound::Unbounded);
         let mut names = self.open.range::<str, _>(behind).chain(&self.open);

@@ -1,8 +1,9 @@
 //! Serves direct gets on a follower. *Hot path* of replicated key-value buckets.
 //!
 //! A client's write is acknowledged before the followers learn of the commit. But by then they have
-//! the entry, unless they are lagging. So a get waits for the entries that arrived before it. This
-//! is best effort only. See `consistent` for streams with guaranteed consistency.
+//! received its Raft entry, unless they are lagging. So a get waits until the follower has applied
+//! the entries that arrived before the get. This is best effort only. See `consistent` for streams
+//! with guaranteed consistency.
 
 use super::StreamReplica;
 use crate::consumer::Interest;
@@ -17,12 +18,13 @@ use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// Each get with the index that it is waiting for, and its deadline.
+    /// Each item holds the Raft index that a get is waiting for, its deadline, and the get itself.
     waiting: VecDeque<(u64, Now, QueuedMessage)>,
     bytes: usize,
 }
 
-/// Beyond either of these limits, a get is served from the replica's current state.
+/// Limits on how long a get waits, and on the size of all waiting gets. Beyond either limit, a get
+/// is served from the replica's current state.
 const WAIT_MAX: Duration = Duration::from_millis(250);
 const WAITING_BYTES_MAX: usize = 4 << 20;
 const READS_A_SLICE: usize = 64;
@@ -35,8 +37,8 @@ impl Reads {
         }
     }
 
-    /// Rejects all gets because the replica is being removed. Clients mistake "no responders" for
-    /// neither a value nor a missing key.
+    /// Rejects all gets because the replica is being removed. The status is "no responders", which
+    /// clients cannot mistake for a value or a missing key.
     pub(super) fn refuse_all(&mut self, responder: &mut Responder) {
         for (.., get) in std::mem::take(self).waiting {
             responder.answer(get.get().reply, NO_RESPONDERS, b"");
@@ -83,7 +85,8 @@ impl StreamReplica {
         true
     }
 
-    /// Serves a slice of the gets whose entries have been applied.
+    /// Serves a bounded number of the gets whose entries have been applied, or whose deadline has
+    /// passed.
     pub(super) fn run_reads(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         for _ in 0..READS_A_SLICE {
             let slot = &mut *view.slot;

@@ -1,5 +1,6 @@
-//! Requests in a cluster: forwarding from the front on the client's server to the stream's leader,
-//! and handling at that leader. *Control path.*
+//! Requests in a cluster: forwarding from the frontend (the part that takes an account's API
+//! requests) on the client's server to the stream's leader, and handling at that leader. *Control
+//! path.*
 //!
 //! The leader responds in the client's account, after the subscriptions that the request has
 //! created. The request arrives over a different link than the client's subscriptions, so the
@@ -34,8 +35,8 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_consensus::Frame;
 
-/// Requests that are waiting at their leader, for a subscription to the reply subject or for a
-/// catalog revision.
+/// Requests that are waiting at their leader, for a subscription to the reply subject or for the
+/// stream to apply the revision of its configuration that the meta leader has decided.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     waiting: Waiting,
@@ -46,24 +47,27 @@ pub(super) struct Pending {
 /// Requests, each with its stream and its arrival time.
 pub(super) type Waiting = VecDeque<(StreamId, Box<ClientRequest>, Now)>;
 
-/// A request that is about to be sent, with its leader's subject. A pull request also has its
-/// stream.
+/// A request that is about to be sent to a stream's leader: the leader's subject, the request and,
+/// for a pull request, the stream's id.
 pub(in crate::host) type ForLeader = (String, Box<ClientRequest>, Option<StreamId>);
 
-/// A view of a host for requests that pass through it on their way to a leader or a coordinator.
+/// The parts of a host that are needed to pass requests on, to a stream's leader or to the server's
+/// coordinator.
 #[derive(Debug)]
 pub(in crate::host) struct Relay<'a> {
     responder: &'a mut Responder,
     cluster: &'a mut ClusterContext,
 }
 
-/// The key for the front's subscriptions, which belong to no stream.
+/// The key for the frontend's subscriptions, which belong to no stream.
 const FRONT: u32 = u32::MAX;
 const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// Maximum wait for a subscription to a request's reply subject.
 const REPLY_WAIT_MAX: Duration = Duration::from_millis(250);
 /// Maximum wait for a revision. It outlasts a short pause of a server, and ends before a client
 /// times out.
 const REVISION_WAIT_MAX: Duration = Duration::from_secs(4);
+/// Maximum time for which a pull request waits for its stream to have a leader.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 const PENDING_BYTES_MAX: usize = 8 << 20;
 const CHANGED_STREAMS_MAX: usize = 8;
@@ -78,7 +82,7 @@ impl Pending {
         taken
     }
 
-    /// Queues the requests of a stream that has arrived, at the front.
+    /// Puts the requests of a stream that has arrived from another shard at the front of the queue.
     pub(super) fn put_first(&mut self, requests: Waiting) {
         for request in requests.into_iter().rev() {
             self.bytes += request.1.bytes();
@@ -130,7 +134,8 @@ impl Replicas {
             let limits = context.limits;
             return context.relay().forward(limits, message, clients);
         }
-        // Any client of the account may have published this, so it must not be treated as a frame.
+        // Any client of the account may have published this, so it must not be treated as a Raft
+        // message.
         if role == Role::Badges {
             return;
         }
@@ -278,6 +283,7 @@ impl Replicas {
                 .reject_request(&asked, CLUSTER_NOT_AVAILABLE);
             return None;
         }
+        // The meta leader has already decided this create or update request, so only respond to it.
         if asked.revision > 0 {
             let request = Forwarded::new(&message, asked.audited.clone());
             streams.view(key, context).show(&request, asked.is_change);
@@ -367,7 +373,8 @@ impl Relay<'_> {
         let cluster = &mut *self.cluster;
         let leader = subjects::leader(cluster.known_peers.cluster, &asked.account, call.stream);
         let is_direct = is_for_stream(&call) && clients.has_system_receiver(leader.as_bytes());
-        // The founder of a restored stream responds without seeing the request.
+        // A restore gets no ticket. The server that creates the stream responds without seeing the
+        // request, so it could not send a receipt.
         if call.kind != Kind::Restore {
             asked.ticket = cluster
                 .tickets
@@ -380,8 +387,9 @@ impl Relay<'_> {
         }
     }
 
-    /// Remembers a request that changes an account's usage without going through the meta leader,
-    /// or attaches the remembered streams to an account info request.
+    /// Remembers the stream of a request that changes an account's usage without going through the
+    /// meta leader. For an account info request, attaches the remembered streams instead, so that
+    /// the response reflects those changes.
     fn track_changed_streams(&mut self, call: &Call<'_>, request: &mut ClientRequest) {
         let changed = &mut self.cluster.changed_streams;
         match call.kind {

@@ -1,7 +1,8 @@
-//! Passes the Raft frames of the replicas' groups into and out of a host. *Hot path.*
+//! Passes frames (the messages between the members of a Raft group) into and out of an account's
+//! replicas on one shard. *Hot path.*
 //!
-//! The shard chooses the transport for each frame: a replica link, or a message in the system
-//! account.
+//! The shard chooses the transport for each frame: a replica link (a direct connection between
+//! shards of two servers), or a message in the system account.
 
 use super::Replicas;
 use crate::cluster::subjects;
@@ -37,7 +38,8 @@ impl JetStreamAccount {
         self.host.context.cluster.as_mut()?.frames.pop_front()
     }
 
-    /// Returns the next stream whose replica has arrived on this host (`true`) or has left it.
+    /// Returns the number of the next stream whose replica has arrived on this shard (`true`) or
+    /// has left it (`false`).
     #[inline]
     pub fn poll_placed(&mut self) -> Option<(u64, bool)> {
         self.host.context.cluster.as_mut()?.placed.pop_front()

@@ -10,15 +10,16 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// The clients are assumed to be held back once no message has arrived for this long.
+/// Once no message has arrived for this long, the leader assumes that all messages in flight have
+/// arrived.
 const QUIET: Duration = Duration::from_millis(60);
-/// Maximum wait after the announcement. Clients of leaf nodes are never held back, and neither are
-/// a stream's origins.
+/// Maximum wait after the announcement. Messages may never stop, because those from clients of leaf
+/// nodes are not held back. Neither are those from the streams that this one mirrors or sources.
 const ANNOUNCED_MAX: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Announced {
-    /// The member that will take over.
+    /// The id of the Raft member that will take over.
     successor: u64,
     at: Now,
     /// The stream's next sequence, and when it last changed.
@@ -51,6 +52,7 @@ impl StreamReplica {
             self.lead.announced = Some(Announced {
                 successor,
                 at: now,
+                // 0 is a placeholder, which the first poll replaces with the actual sequence.
                 quiet: (0, now),
             });
             view.touch();
@@ -74,7 +76,7 @@ impl StreamReplica {
         is_over
     }
 
-    /// Stops accepting messages, and transfers leadership to `member` once everything so far is
+    /// Stops accepting messages, and transfers leadership to `successor` once everything so far is
     /// committed.
     fn wind_down(&mut self, view: &mut StreamView<'_>, member: u64) {
         self.lead.announced = None;

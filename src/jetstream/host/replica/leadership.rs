@@ -1,8 +1,11 @@
 //! How a replica follows, takes over, serves, transfers leadership and rolls back. *Hot path.*
 //!
+//! A stream *takes over* after its Raft member has been elected. It *serves* while it also accepts
+//! messages and requests. A *slice* is a bounded amount of work.
+//!
 //! Invariants
 //! - A stream is leader only in the term in which it took over.
-//! - A stream that loses leadership passes its pending responses to `uncommitted_answers`. If it
+//! - A stream that loses leadership passes its pending responses to `uncommitted_responses`. If it
 //!   has uncommitted changes, it is reopened, which discards them. It keeps the state that is not
 //!   in its log.
 
@@ -30,15 +33,15 @@ use trunkline_consensus::{MembershipChange, Peer, Peers, majority, voters_needed
 use trunkline_log::{Log, Rollback};
 use trunkline_log::{Loss, LossCause};
 
-/// How long an elected but unfit member tries to transfer leadership.
+/// How long a member that was elected, but cannot serve, tries to transfer leadership.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);
 /// A leader with a failing disk transfers leadership only after it has led for this long, because
 /// the other disks may be failing too.
 const LEAD_MIN: Duration = Duration::from_secs(5);
 /// How long a new group waits for all of its servers. After that, a majority is enough.
 const ESTABLISH_WITHIN: Duration = Duration::from_secs(1);
-/// Maximum number of messages per slice that count as a follower's work. Its sequence may jump
-/// further than that.
+/// Maximum number of messages per slice that count as a follower's work. The count is derived from
+/// the log's next sequence, which may jump further than that.
 const APPLIED_COUNTED_MAX: u64 = 8192;
 
 impl StreamReplica {
@@ -58,8 +61,9 @@ impl StreamReplica {
         }
     }
 
-    /// Proposes the open entry between two publishes if it is full. Otherwise a burst received in
-    /// one turn would become a single entry, whose first publisher would wait for the last.
+    /// Proposes the open Raft entry between two publishes, if it is full. Otherwise a burst that
+    /// the shard receives at once would become a single entry, whose first publisher would wait for
+    /// the last.
     #[inline]
     pub(in crate::host) fn end_full_entry(&mut self, view: &mut StreamView<'_>) {
         let replication = (view.slot.as_open()).and_then(|it| it.stream.log().replication());
@@ -166,8 +170,8 @@ impl StreamReplica {
         let group = &replica.group;
         let is_left_alone =
             group.ever_had_leader() && group.leader().is_none() && applied >= group.committed();
-        // Under load, the leader is always slightly ahead, so the goal is fixed once the replica is
-        // close.
+        // Under load, the leader is always slightly ahead, so the target index is frozen once the
+        // replica is close to it.
         let is_near = !self.has_caught_up && ReplicaView(replica).trouble(applied).is_none();
         let goal = self.catches_up_to.unwrap_or_else(|| group.known_commit());
         self.catches_up_to = is_near.then_some(goal);
@@ -319,8 +323,8 @@ impl StreamReplica {
         }
     }
 
-    /// Whether the replica is transferring leadership, or is leader while another server could take
-    /// over.
+    /// Whether the replica is transferring leadership, or is the leader while another server could
+    /// take over.
     pub(super) fn has_to_hand_over(&self, known_peers: &Peers, now: Now) -> bool {
         let Some(Replica { group, .. }) = self.member.as_ref().filter(|_| !self.is_abandoned)
         else {
@@ -618,7 +622,8 @@ impl StreamReplica {
                 (Stage::Alone | Stage::Founding(_) | Stage::Member, Some(stream)) => {
                     stream.role() == Role::Leading && stream.is_ready() && self.lead.revised.0 > 0
                 }
-                // A failed stream serves only to respond that it is offline.
+                // A stream whose files cannot be opened serves only in order to respond that it is
+                // offline.
                 (Stage::Opening(_), None) => has_failed,
                 _ => false,
             };
@@ -726,7 +731,8 @@ impl Replicas {
     }
 }
 
-/// Whether the meta leader is not waiting for anything from the stream's leader.
+/// Whether the assignment has no change in progress, so the meta leader needs no report from the
+/// stream's leader.
 pub(super) fn is_quiet(stream: &Assignment) -> bool {
     stream.phase == Phase::Ready
         && stream.previous.is_none()

@@ -1,4 +1,5 @@
-//! The stream replicas that a cluster's catalog places on a host.
+//! The stream replicas that a cluster's catalog places on a host (the part that runs an account's
+//! streams on one shard).
 //!
 //! A [`StreamReplica`] stays in its slot in [`Replicas`]. It borrows its stream and the host's
 //! shared state as a [`StreamView`].
@@ -11,20 +12,20 @@
 //! | `stages` | makes a replica a member of its group, or replaces it |
 //! | `stale` | a replica that awaits replacement, and what is kept of it |
 //! | `repairing` | fetches corrupt messages from the other replicas |
-//! | `frames` | passes the groups' Raft frames into and out of the host |
+//! | `frames` | passes frames (Raft messages) into and out of the host |
 //! | `leadership` | takes over, serves, transfers leadership and rolls back |
 //! | `handover` | announces a planned leadership transfer, so that clients wait |
-//! | `uncommitted_answers` | responses that wait for a commit that may never happen |
+//! | `uncommitted_responses` | responses that wait for a commit that may never happen |
 //! | `retirement` | responds to messages that reach a stream after it has stopped serving |
 //! | `pulls` | lets the next leader end the pull requests of a failed leader |
-//! | `forwarding` | forwards requests from the front to the leader, and handles them there |
+//! | `forwarding` | forwards requests to the leader, and handles them there |
 //! | `receipts` | responds to requests that were lost with a failed server |
-//! | `surveys` | responses for lists, which name a leader only once a majority confirms it |
+//! | `list_queries` | list responses, which name a leader only once a majority confirms it |
 //! | `definitions` | keeps the consumer definitions in the catalog, and restores them |
 //! | `follower_reads` | direct gets on a follower |
 //! | `consistent` | direct gets that wait for the read index |
 //! | `accounting` | the usage of the account's streams, and what remains of its limits |
-//! | `room` | keeps a replica within its server's memory budget and storage limit |
+//! | `capacity` | keeps a replica within its server's memory budget and storage limit |
 //! | `replica_move` | moves a replica along with its stream to another shard |
 //! | `scrubbing` | scans for corruption in the background |
 //! | `reports` | describes replicas for the API and the monitor |
@@ -97,11 +98,12 @@ pub(super) struct StreamReplica {
     spare_log: Option<Box<RaftLog>>,
     /// The number of the last group that this replica founded.
     founded: u64,
-    /// It founded that group with damaged files, because no replica had better ones.
+    /// Whether the replica founded that group with damaged files, because no replica had better
+    /// ones.
     accepts_damage: bool,
     /// `None` unless the replica is repairing itself or helping another replica.
     repairs: Option<Box<repairing::Repairs>>,
-    /// The member id under which it is recreated once its files are gone.
+    /// The member id under which the replica is recreated once its files are gone.
     rebirth: Option<u64>,
     lead: Lead,
     rollback: Option<Box<Rollback>>,
@@ -109,21 +111,23 @@ pub(super) struct StreamReplica {
     unlogged_state: Option<Box<UnloggedState>>,
     /// Since when no leader has been known, and whether an advisory has reported that.
     leaderless: Option<(Now, bool)>,
-    /// Whether the meta leader has been told that this replica has no leader.
+    /// Whether the meta leader has been notified that this replica has no leader.
     has_told_status: bool,
     /// The earliest time to resend a report to the meta leader.
     note_at: Now,
     /// The replica has caught up at some point, so it serves direct gets.
     has_caught_up: bool,
-    /// Until it has caught up: the entry that it must apply first.
+    /// Until the replica has caught up: the index that it must reach to count as caught up.
     catches_up_to: Option<u64>,
     reads: follower_reads::Reads,
     /// `None` while no consistent get is waiting.
     consistent_gets: Option<Box<consistent::ConsistentGets>>,
+    /// The frames that arrived while the replica was frozen for a move to another shard.
     held_frames: Option<Box<replica_move::HeldFrames>>,
     /// List requests that are waiting for a majority to confirm its leadership, oldest first.
     surveys: VecDeque<surveys::Survey>,
-    /// Its key in `Retirements`, if it has ever stopped serving.
+    /// The replica's key in `Retirements`, which responds to late messages. Set if it has ever
+    /// stopped serving.
     retirement: Option<u32>,
     /// `None` before the first pull request.
     pulls: Option<Box<pulls::Pulls>>,
@@ -135,7 +139,7 @@ enum Stage {
     Opening(Option<Box<Saved>>),
     /// The stream has always had a single replica, and has no group.
     Alone,
-    /// The group with this number starts once the log has persisted its mark.
+    /// The group with this number starts once the log has persisted its applied index.
     Founding(u64),
     Member,
     Stale(Box<stale::Stale>),
@@ -144,7 +148,7 @@ enum Stage {
 /// A stream's state for its current period of leadership.
 #[derive(Debug, Default)]
 struct Lead {
-    /// The term in which the log is leader.
+    /// The Raft term in which the stream took over.
     term: u64,
     since: Option<(Now, Time)>,
     /// The catalog revision that was applied, and the log position at which that is durable.
@@ -158,7 +162,8 @@ struct Lead {
     stall: Option<uncommitted_answers::Stall>,
     /// For a revision that reduces the replica count: the revision, and the next message to verify.
     verified: (u64, u64),
-    /// A summary of the last report, to detect changes.
+    /// A summary of the last report, to detect changes: its revision, its number of voters,
+    /// `is_established` and `is_done`.
     reported: (u64, usize, bool, bool),
 }
 
@@ -287,7 +292,7 @@ impl StreamSlot {
 }
 
 impl StreamReplica {
-    /// Runs one slice of the replica's work, after the stream itself has run.
+    /// Runs one slice (a bounded amount) of the replica's work, after the stream itself has run.
     pub(super) fn run(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         if view.slot.is_switching() {
             return;

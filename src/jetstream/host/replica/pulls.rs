@@ -4,14 +4,14 @@
 //! A leader sends the reply subjects of its pull requests to its followers, outside the log and
 //! shortly after they arrive. Requests that are served immediately therefore cost no message. Once
 //! a new leader is serving, it sends `409 Leadership Change` to those subjects, and their clients
-//! pull again.
+//! pull again. These subjects are called the *list*.
 //!
 //! A client that uses heartbeats keeps its reply subject, and always has a pull request in flight.
 //! It stays on the list between requests, because after a lost request it would wait for two missed
 //! heartbeats.
 //!
 //! Invariant: each list replaces the previous one, so a lost or stale list costs no more than a
-//! wait, or an unnecessary status.
+//! delay for the client, or an unnecessary status.
 
 use super::StreamReplica;
 use crate::cluster::messages::{self, ToReplica};
@@ -35,7 +35,7 @@ pub(super) struct Pulls {
     /// A hash of the last list and its receivers. 0 while the followers have an empty list.
     sent: u64,
     look_at: Option<Now>,
-    /// The earliest time of the next check, so that checks use only a small share of the time.
+    /// The earliest time of the next check, which limits the share of CPU time that checks use.
     rest_until: Now,
     /// The reply subjects received from another leader, each followed by a space, and that leader's
     /// term.
@@ -60,8 +60,8 @@ const PART_BYTES: usize = 256 << 10;
 const STEADY_SPARE: usize = 1024;
 const STEADY_BYTES_MAX: usize = 256;
 const STEADY_FOR: Duration = Duration::from_secs(5);
-/// Interval and number of searches. The leaf nodes of a dead server need a few seconds to connect
-/// to another server.
+/// The interval between searches for the clients of inherited pull requests, and the maximum number
+/// of searches. The leaf nodes of a dead server need a few seconds to connect to another server.
 const SEARCH_EVERY: Duration = Duration::from_millis(250);
 const SEARCHES: u8 = 40;
 
@@ -88,7 +88,8 @@ impl Pulls {
         }
         self.search = (!unheard.is_empty()).then(|| (now.after(SEARCH_EVERY), left - 1));
         self.inherited = unheard;
-        // The other followers still have the list.
+        // The other followers still have the inherited list. A nonzero hash makes the next check
+        // replace it.
         self.sent = self.sent.max(1);
         self.look_by(now);
     }
@@ -127,7 +128,8 @@ impl StreamReplica {
     }
 
     /// Withdraws the list, because the stream stops serving and ends its pull requests itself. A
-    /// deposed leader's followers keep their list, because it may be unable to reach the clients.
+    /// deposed leader's followers keep their list, because that leader may be unable to reach the
+    /// clients.
     pub(super) fn withdraw_pulls(&mut self, view: &mut StreamView<'_>) {
         let leads = self.member.as_ref().is_some_and(|it| it.group.is_leader());
         if self.pulls.take().is_some_and(|it| it.sent != 0) && leads {
@@ -147,8 +149,8 @@ impl StreamReplica {
             return Now::NEVER;
         };
         if !pulls.inherited.is_empty() {
-            // A leader that transfers leadership withdraws its list, but over a link that may be
-            // slower.
+            // A leader that transfers leadership withdraws its list, but that message may still be
+            // on its way. So ignore the list of such a leader.
             let member = self.member.as_ref();
             if member.is_some_and(|it| it.group.handover_term == pulls.inherited_term) {
                 pulls.inherited.clear();
@@ -197,6 +199,7 @@ impl StreamReplica {
         let current = group.members().voters();
         let current = current.filter(|it| group.progress(it.id, now).is_replicating);
         let boots = current.filter_map(|it| Some(servers.get(&it.peer)?.boot));
+        // Setting bit 1 keeps the hash distinct from 0 (an empty list) and 1 (an inherited list).
         let stamp = if list.is_empty() {
             0
         } else {
@@ -232,8 +235,8 @@ impl StreamReplica {
     }
 }
 
-/// Splits a list into one or more parts. The shortest comes first, because a follower of release
-/// 0.5 keeps only the last part.
+/// Splits a list into one or more parts. The final, shortest part is sent first, because a follower
+/// of release 0.5 keeps only the last part.
 fn parts_of(mut list: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     while list.len() > PART_BYTES

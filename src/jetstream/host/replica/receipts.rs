@@ -1,9 +1,9 @@
 //! Responds to API requests that were lost with a failed server. *Control path.*
 //!
-//! A leader responds directly in the client's account, so the front that forwarded a request never
-//! sees the response. The front therefore gives each request a *ticket*, which the leader returns
-//! in a *receipt* once the response is sent. If a server goes down, requests without a receipt get
-//! an error.
+//! A leader responds directly in the client's account, so the frontend (the part that took the
+//! request from the client and forwarded it) never sees the response. The frontend therefore gives
+//! each request a *ticket* (a unique number), which the leader returns in a *receipt* once the
+//! response is sent. If a server goes down, requests without a receipt get an error.
 //!
 //! Invariants
 //! - While all servers stay up, this module produces no errors.
@@ -26,10 +26,11 @@ use trunkline_base::clock::Now;
 use trunkline_consensus::{Peer, Peers};
 use trunkline_log::Position;
 
-/// A front's forwarded requests that have no receipt yet.
+/// A frontend's forwarded requests that have no receipt yet.
 #[derive(Debug, Default)]
 pub(super) struct Tickets {
-    /// Keyed by ticket: the requests that went directly to a stream's leader, and all others.
+    /// Both maps are keyed by ticket. Index 0 has the requests that went directly to a stream's
+    /// leader, and index 1 has all others.
     open: [BTreeMap<u64, Open>; 2],
     count: u64,
     bytes: usize,
@@ -66,8 +67,8 @@ const RECEIPT_WITHIN: Duration = Duration::from_secs(1);
 /// A vanished server's subscriptions outlive it, and attract requests until other servers take
 /// over.
 const ELECTIONS_WITHIN: Duration = Duration::from_secs(10);
-/// Delay before a receipt is sent. It uses a different link than its response, and must not
-/// overtake it.
+/// Delay before a receipt is sent. A receipt travels over a different link than the response, and
+/// must not overtake that response.
 const RECEIPT_AFTER: Duration = Duration::from_millis(50);
 /// Timer slack, so that receipts and tickets that are due in quick succession share one wake-up.
 const LOOK_LATE: Duration = Duration::from_millis(20);
@@ -98,8 +99,8 @@ pub(super) fn only_reads(kind: Kind) -> bool {
 }
 
 impl Tickets {
-    /// Issues a ticket for a request, or returns 0. `is_direct` means that the request goes
-    /// straight to a stream's leader.
+    /// Issues a ticket for a request, or returns 0 if it has no reply subject or too many tickets
+    /// are open. `is_direct` means that the request goes straight to a stream's leader.
     pub(super) fn issue(&mut self, asked: &ClientRequest, is_direct: bool, now: Now) -> u64 {
         if asked.reply.0.is_empty() || self.bytes >= OPEN_BYTES_MAX {
             return 0;
@@ -135,9 +136,9 @@ impl Tickets {
 
     /// Whether a server that has gone down may have received the request.
     fn may_be_lost(&self, open: &Open, call: &Call<'_>) -> bool {
-        // After a loss, only a stream leader's subscription still attracts requests, including the
-        // creation of an existing stream. Other requests go to a live meta leader, which may take a
-        // long time to give a stream a new group.
+        // After a server is lost, the subscriptions of its stream leaders still attract requests
+        // for a while. That includes requests to create an existing stream. Other requests go to a
+        // live meta leader, which may take a long time to give a stream a new group.
         let is_attracted = is_for_stream(call) || call.kind == Kind::StreamCreate;
         self.lost_at.is_some_and(|at| {
             if is_attracted {
@@ -148,7 +149,7 @@ impl Tickets {
         })
     }
 
-    /// When the oldest request in `open[place]` expires.
+    /// When the oldest request in `open[index]` expires.
     fn end_of_first(&self, place: usize) -> Option<Now> {
         let (_, open) = self.open[place].first_key_value()?;
         let lost_at = self.lost_at.filter(|at| place == 0 && open.since <= *at);
@@ -161,7 +162,7 @@ impl Tickets {
         ends.min().map_or(Now::NEVER, |at| at.after(LOOK_LATE))
     }
 
-    /// Expires one slice of the tickets.
+    /// Expires a bounded number of tickets.
     pub(super) fn run(&mut self, responder: &mut Responder) {
         let now = responder.time.now;
         for _ in 0..A_SLICE {
@@ -200,7 +201,7 @@ impl Receipts {
 
 impl ClusterContext {
     /// Records that this host has responded to a request, or will once a stream has committed up to
-    /// `awaits`.
+    /// `commit_wait`.
     pub(super) fn owe_receipt(
         &mut self,
         asked: &ClientRequest,
@@ -221,7 +222,7 @@ impl ClusterContext {
 }
 
 impl HostContext {
-    /// Sends one slice of the receipts that are due.
+    /// Sends a bounded number of the receipts that are due.
     pub(super) fn send_receipts(&mut self, streams: &StreamTable) {
         let now = self.responder.time.now;
         let mut due = BTreeMap::<_, Vec<_>>::new();

@@ -1,5 +1,5 @@
-//! Drives the repair of a replica's corrupt messages, and reports a fork to its leader. *Control
-//! path.*
+//! Drives the repair of a replica's corrupt messages, and handles the report of a *fork*: a replica
+//! whose history has diverged from the leader's. *Control path.*
 //!
 //! | damage | repair |
 //! |---|---|
@@ -26,16 +26,18 @@ pub(super) struct Repairs {
     exchange: Repair,
     /// The logged description of what the repair is waiting for.
     pub(super) stall: Option<String>,
-    /// Since when it has been following a leader while lacking a message that is not recorded as
-    /// lost.
+    /// Since when the replica has been following a leader while lacking a message that is not
+    /// recorded as lost.
     unlisted_since: Option<Now>,
-    /// Since when it has been its group's leader, but unable to serve until the repair is done.
+    /// Since when the replica has been its group's leader, but unable to serve until the repair is
+    /// done.
     elected_at: Option<Now>,
     /// Limits how often a repair without progress reopens the stream.
     reopenings: Backoff,
 }
 
-/// How long to wait for a loss to be recorded. A leader records it as soon as it has found it too.
+/// How long a follower waits for the leader to record a message as lost. The leader does so as soon
+/// as it finds that it lacks the message too.
 const LISTED_WITHIN: Duration = Duration::from_secs(5);
 
 const LEAD_HELD_UP_MAX: Duration = Duration::from_secs(2);
@@ -56,7 +58,8 @@ impl Repairs {
         self.elected_at.take_if(|_| is_due).is_some()
     }
 
-    /// Whether the leader has a message that this replica has given up on.
+    /// Whether the leader has a message that this replica could not repair. That is assumed if the
+    /// leader has not recorded the loss in time.
     pub(super) fn lacks_message_of_leader(&self, now: Now) -> bool {
         self.unlisted_since
             .is_some_and(|since| since.after(LISTED_WITHIN) <= now)
@@ -162,7 +165,8 @@ impl StreamReplica {
     fn repair(&mut self, view: &mut StreamView<'_>, rest: &mut Rest) -> Now {
         let known_peers = Arc::clone(view.context.known_peers());
         let now = view.context.responder.time.now;
-        // A stale replica is about to get a full snapshot, unless the stream continues from it.
+        // A stale replica needs no repair, because it is about to get a full snapshot. The
+        // exception is a replica that must found the stream's new group.
         let is_needed = matches!(self.stage, Stage::Member) || self.must_found(&known_peers);
         let open = view.slot.as_open_mut().expect("it is open");
         let group = &mut self.member.as_mut().expect("it has one").group;
@@ -244,8 +248,8 @@ impl StreamReplica {
     }
 }
 
-/// Describes a repair that is waiting for `servers`, as the predicate of a sentence about the
-/// stream.
+/// Describes a repair that is waiting for `servers`, as text that follows the stream's name in a
+/// log line.
 fn stall_text(sequence: u64, servers: &[Peer], known_peers: &Peers) -> String {
     let end = if known_peers.continues_without_majority {
         "After a minute, the message is considered lost"

@@ -1,12 +1,13 @@
 //! A replica's part in moving its stream to another shard (`host::stream_move`). *Per move.*
 //!
 //! While the stream's traffic is switching over, the replica is frozen: it buffers incoming frames,
-//! and requests for its leader wait. The new host has a placeholder that does the same. The other
-//! members only notice a pause of a few trips over the lanes.
+//! and requests for its leader wait. The new host (which runs the account's streams on the target
+//! shard) has a placeholder that does the same. Frames are Raft messages. The other members only
+//! notice a pause of a few round trips between shards.
 //!
 //! Invariants
 //! - A frozen replica neither starts nor stops serving. So both hosts have the same subscriptions
-//!   for it, and all of them pass the gates.
+//!   for it, and the move switches all of them over.
 //! - A replica leaves with no update in flight in the write-ahead log. Its first update on the new
 //!   shard contains its complete state.
 //! - Frames and requests buffered by the old host are handled before those buffered by the new
@@ -76,7 +77,7 @@ impl StreamReplica {
             }
             _ => false,
         };
-        // A former leader responds to late messages from this host.
+        // A former leader must stay on this host while it still responds to late messages.
         let is_retiring = (self.retirement).is_some_and(|key| cluster.retirements.contains(key));
         is_settled
             && is_quiet(stream)
@@ -180,7 +181,7 @@ impl Replicas {
         for frame in later.into_iter().flat_map(|it| it.frames) {
             replica.hold_frame(frame);
         }
-        // The replica has missed a change of the peer list while in transit.
+        // The replica may have missed a change of the peer list while in transit.
         if let Some(member) = &mut replica.member
             && !Arc::ptr_eq(&known_peers, view.context.known_peers())
         {

@@ -1,4 +1,5 @@
-//! The replicas of a clustered host. *Hot path.*
+//! The replicas of one host (the part that runs an account's streams on one shard) in a cluster.
+//! *Hot path.*
 //!
 //! Invariant: every stream of the host has exactly one replica here, under its key, until its slot
 //! is removed.
@@ -18,7 +19,8 @@ use trunkline_base::clock::Now;
 #[derive(Debug)]
 pub(in crate::host) struct Replicas {
     by_key: Vec<Option<Box<StreamReplica>>>,
-    /// Streams that are placed here but have no files, each with the reason.
+    /// Streams that are placed here but could not be created or restored. Keyed by stream number,
+    /// each with the reason.
     pub(super) missing: BTreeMap<u64, (Arc<Assignment>, ApiError)>,
     pub(super) create_at: Now,
     pub(super) scrub: Scrub,
@@ -76,8 +78,8 @@ impl Replicas {
             .min(cluster.retirements.next_time())
     }
 
-    /// Whether any replica is leader while another server could take over, or responses or pull
-    /// requests of a former leader are pending.
+    /// Whether any replica is a leader whose role another server could take over. Also `true` while
+    /// a former leader still has responses or pull requests pending.
     pub(in crate::host) fn have_to_hand_over(&self, cluster: &ClusterContext, now: Now) -> bool {
         let mut all = self.by_key.iter().flatten();
         !cluster.uncommitted.is_empty()

@@ -23,9 +23,9 @@ use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Peer, Peers};
 
 impl StreamReplica {
-    /// Describes the replica's group and mirrors for a client. Mirrors in the cluster of `server`
-    /// come first. Clients assume that the state shown with a leader's name is that leader's, so a
-    /// replica that is not serving names no leader.
+    /// Describes the replica's group and mirrors for a client. `server` is the client's server, and
+    /// mirrors in its cluster come first. Clients assume that the state shown with a leader's name
+    /// is that leader's, so a replica that is not serving names no leader.
     pub(super) fn describe_for(&self, view: &StreamView<'_>, server: Peer) -> Cluster {
         let known_peers = view.context.known_peers();
         let alternate = |stream: &Arc<Assignment>| Alternate {
@@ -90,6 +90,7 @@ impl StreamReplica {
         cluster
     }
 
+    /// Describes an unfinished move or scaling. Returns `None` if there is none.
     fn desired(&self, known_peers: &Peers) -> Option<Box<Desired>> {
         let stream = &self.assignment;
         let (_, before) = stream.origin.as_ref()?;
@@ -125,7 +126,7 @@ impl StreamReplica {
         view.slot.info(Some(cluster), server, *time)
     }
 
-    /// Why the replica is not current.
+    /// Why the replica is not current, or `None` if it is.
     pub(super) fn trouble(&self, slot: &StreamSlot, known_peers: &Peers) -> Option<String> {
         let stall = self.repairs.as_ref().and_then(|it| it.stall.as_ref());
         let stall = stall.map(|text| format!("it {text}"));
@@ -165,9 +166,9 @@ impl StreamReplica {
         }
     }
 
-    /// Whether the replica is about to be removed, and so need not hold up a rolling restart. A
-    /// replica that still counts as a voter must have the data, or the next restart would cost the
-    /// majority.
+    /// Whether the replica is about to be removed, and so need not hold up a rolling restart. While
+    /// the replica still counts as a voter, it must have caught up. Otherwise restarting the next
+    /// server would cost the group its majority.
     fn is_dispensable(&self, me: Peer) -> bool {
         let stream = &self.assignment;
         !stream.wanted.contains(&me) && (self.has_caught_up || !stream.voters.contains(&me))
@@ -183,6 +184,7 @@ impl HostContext {
     ) {
         let subject = event.subject();
         if clients.exists(subject.as_bytes()) {
+            // The version for the account itself omits the account's name.
             let payload = self.responder.cluster_advisory(event, false);
             self.responder.answer(subject.as_bytes(), b"", &payload);
         }

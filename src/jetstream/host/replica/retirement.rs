@@ -1,8 +1,9 @@
 //! Responds to messages that reach a stream after it has stopped serving. *Control path.*
 //!
-//! Such messages are either in the sink, under the ids of the stream's removed subscriptions, or
-//! still in sockets and lanes. The router reports the latter as *orphaned requests*, to which the
-//! host subscribes for a while.
+//! A stream that stops serving *retires*. Some of its messages are then already queued locally,
+//! under the ids of its removed subscriptions. Others are still in sockets, or in the queues
+//! between shards. The router reports those as *orphaned requests*, to which the stream's host (the
+//! part that runs it on its shard) subscribes for a while.
 //!
 //! A leader that transfers leadership has no successor until it resigns, so no other server has
 //! received such a message. A publish then gets a no-responders status, and a request is forwarded
@@ -35,13 +36,14 @@ use trunkline_base::subject::{Subject, handovers, orphans};
 /// A host's streams that have recently stopped serving.
 #[derive(Debug, Default)]
 pub(super) struct Retirements {
-    /// Keyed by the key of their subscriptions for orphaned requests, which no stream uses.
+    /// Each retirement has its own key, under which it subscribes to orphaned requests. These keys
+    /// are disjoint from those of streams.
     all: BTreeMap<u32, Retirement>,
-    /// Maps a leader's subject to its key in `all`. A stream name has only one key, so an orphaned
-    /// request gets only one response.
+    /// Maps a leader's subject to its key in `by_key`. A stream name has only one key, so an
+    /// orphaned request gets only one response.
     keys: BTreeMap<String, u32>,
     count: u32,
-    /// The streams' removed subscriptions, each with its key in `all`.
+    /// The streams' removed subscriptions, each with its key in `by_key`.
     ended: BTreeMap<InterestId, (u32, Role)>,
     /// Delayed errors, oldest first: the time to send each, its subject and its payload.
     errors: VecDeque<(Now, Box<[u8]>, Vec<u8>)>,
@@ -79,8 +81,8 @@ const STOP_AFTER: Duration = Duration::from_millis(50);
 /// A leader that is transferring leadership can only assume for this long that it is the sole
 /// leader, because it may have been paused.
 const ALONE_MAX: Duration = Duration::from_secs(1);
-/// A stream is forgotten after two such periods without a message. A pause of the server counts as
-/// one.
+/// A stream is forgotten after two full periods of this length without a message. Periods are
+/// counted, so that a long pause of the server counts as only one.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// Maximum time that pull requests are held. A client that pulls again while there is no leader
 /// gets no responders, and then waits a long time.
@@ -112,6 +114,8 @@ impl Retirements {
     fn key_for(&mut self, leader: &str) -> u32 {
         *self.keys.entry(leader.to_owned()).or_insert_with(|| {
             self.count = (self.count + 1) % (1 << 30);
+            // Count down from the top of the key space, which streams do not use. `u32::MAX` is the
+            // frontend's key.
             u32::MAX - 1 - self.count
         })
     }
@@ -207,8 +211,8 @@ impl StreamReplica {
             .set_in(InterestKind::System, (key, Role::Orphans), &patterns);
     }
 
-    /// Records that the stream has resigned, so another server may serve it. `pulls` are ended once
-    /// that happens.
+    /// Records that the stream has resigned, so another server may serve it. The pull requests in
+    /// `pulls` are ended once that happens.
     pub(super) fn finish_resignation(
         &self,
         context: &mut HostContext,
@@ -240,7 +244,8 @@ impl HostContext {
         };
         let usual = self.responder.without_domain(subject.as_bytes());
         let role = match Call::of(&usual) {
-            // Orphaned requests from the account itself always have a reply subject.
+            // An orphan from the account itself always has a reply subject. One without is a
+            // request that another server has forwarded to the leader.
             _ if orphan.reply.is_empty() => Role::Requests,
             Some(_) => Role::Pulls,
             None if read_ack(&usual).is_some() => Role::Acks,

@@ -10,8 +10,8 @@ use crate::room::Claim;
 use trunkline_consensus::Members;
 
 impl StreamReplica {
-    /// The bytes of stored messages that apply backpressure to publishers, because a follower lacks
-    /// them.
+    /// The size of the stored messages that a follower still lacks. These bytes count towards
+    /// backpressure on publishers.
     #[inline]
     pub(in crate::host) fn awaited_bytes(&self) -> u64 {
         self.member
@@ -19,8 +19,8 @@ impl StreamReplica {
             .map_or(0, |it| it.group.awaited_bytes())
     }
 
-    /// Updates the stream's claim on the servers' free space, and sets how much its member may
-    /// accept.
+    /// Updates the stream's claim (its share of the free space on its servers), and sets how many
+    /// more bytes its Raft member may accept.
     pub(super) fn enforce_capacity(&mut self, view: &mut StreamView<'_>) {
         let me = view.context.known_peers().me;
         let capacity = &view.context.responder.server.capacity;

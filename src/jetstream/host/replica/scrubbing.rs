@@ -1,8 +1,9 @@
 //! Reads the messages of replicated streams in the background, so that corruption is found and
 //! repaired while the other replicas are still intact. *Control path.*
 //!
-//! A host reads one stream at a time, at about 2.5 MB per second. A replica persists when its last
-//! pass started, so a server that restarts often still reaches all streams.
+//! An account's streams on one shard are read one at a time, at about 2.5 MB per second. A *pass*
+//! reads one stream from start to end. A replica persists the time at which its last pass started,
+//! so a server that restarts often still reaches all streams.
 
 use crate::host::context::HostContext;
 use crate::host::table::StreamTable;
@@ -83,7 +84,8 @@ impl Scrub {
         for (id, key) in streams.by_id(self.visited.take()).take(STREAMS_A_STEP) {
             self.visited = Some(id);
             let log = streams[key].as_open().map(|open| open.stream.log());
-            // A timestamp from a wrong clock must not postpone the next pass.
+            // `abs_diff`, so that a timestamp far in the future, from a wrong clock, does not
+            // postpone the next pass.
             let is_due = |log: &&Log| seconds.abs_diff(log.scrubbed_at()) >= PASS_EVERY.as_secs();
             if let Some(log) = log.filter(|log| is_scrubbed(log)).filter(is_due) {
                 return Some(Pass {
@@ -111,8 +113,10 @@ impl Scrub {
         let Some(log) = log.filter(|log| log.is_replicated()) else {
             return STEP_EVERY;
         };
+        // The copy is discarded. Reading the messages is what finds any damage.
         let copied = log.copy_messages(&mut pass.next, pass.end, STEP_BYTES, &mut Vec::new());
-        // The log has recorded the damage, and the replica handles the repair.
+        // Skip a damaged message. The log has recorded the damage, and the replica handles the
+        // repair.
         pass.next += u64::from(copied == Copied::Damaged);
         match copied {
             Copied::All => log.set_scrubbed_at(pass.begun_at),

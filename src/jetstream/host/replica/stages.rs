@@ -1,9 +1,12 @@
 //! How a replica becomes a member of its group, and how it is replaced. *Control path.*
 //!
 //! ```text
-//! Opening ──► Alone ──► Founding ──► Member ──► Stale ──► (new files) Member
-//!    └──────────────────────▲──────────▲──────────┘ ▲
+//! Opening ──► Unreplicated ──► Founding ──► Member ──► Stale ──► (new files) Member
+//!    └─────────────────────────────▲──────────▲──────────┘ ▲
 //! ```
+//!
+//! The *founder* is the replica that starts a new Raft group from its own data. A *stale* replica
+//! has data that is damaged, or that belongs to an earlier group.
 //!
 //! Invariants
 //! - A member continues under its id only if its Raft log and its stream are intact and consistent
@@ -11,7 +14,8 @@
 //! - A stale replica's files are removed only after a leader has admitted its new id.
 //! - A stale replica founds a group only after it has verified all of its messages and fetched the
 //!   corrupt ones. The other replicas discard their files afterwards.
-//! - A group's Raft log is written only after the stream has persisted the group's first mark.
+//! - A group's Raft log is written only after the stream has persisted the group's first applied
+//!   index.
 
 use super::commands::new_raft_log;
 use super::stale::{Stale, status_of};
@@ -167,7 +171,8 @@ impl StreamReplica {
                 if let Some(why) = damage.or_else(|| self.fault_of_member(view)) {
                     self.become_stale(view, Some(why));
                 } else if self.founded != self.assignment.group {
-                    // Before the restart, it may have promised to take no part in its group.
+                    // The catalog specifies a later group. Before the restart, the member may have
+                    // promised to take no further part in its old one.
                     self.become_stale(view, None);
                 }
             }
@@ -211,8 +216,8 @@ impl StreamReplica {
             return Some("its files are older than its Raft log");
         }
         log.damage()?;
-        // The other replicas got their copies from this one, and must be able to continue without
-        // it.
+        // If this replica founded the group with damaged files, the others got their copies from
+        // it. It is then only replaced once they can continue without it.
         let is_needed = group.is_leader() || group.members().voters().count() < 3;
         let known_peers = view.context.known_peers();
         let mut donors = self
@@ -273,7 +278,8 @@ impl StreamReplica {
                     Rest::Idle => {}
                     rest => return rest,
                 }
-                // The meta leader may run an earlier release.
+                // A meta leader of an earlier release does not record a cause, so derive it from
+                // this replica's status.
                 cause = cause.or_else(|| stale.status.is_suspect.then_some(LostEnd::Unflushed));
                 lost = std::mem::take(&mut stale.lost_in_holes);
                 let last = stream.log().next_sequence() - 1;
@@ -463,6 +469,7 @@ impl StreamReplica {
                 };
                 standing.is_damaged = log.needs_copy();
             }
+            // The stream has never had a group. An applied index of 1 shows that it has data.
             Some(_) => (standing.group, standing.applied, standing.can_found) = (0, 1, true),
             // Its Raft log shows that it had data.
             None if has_failed => {
@@ -498,7 +505,8 @@ fn joiner(view: &mut StreamView<'_>, group: u64) -> Replica {
     Replica::new(group, context.rng.next_u64())
 }
 
-/// Runs one slice of turning a stale replica into the best available copy.
+/// Runs one slice (a bounded amount) of the work of turning a stale replica into the best available
+/// copy.
 fn prepare_founding(stale: &mut Stale, stream: &mut Stream, must_verify: bool) -> Rest {
     let log = stream.log_mut();
     if must_verify {

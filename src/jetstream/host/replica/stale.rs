@@ -1,10 +1,11 @@
 //! A *stale* replica, whose data is damaged or belongs to an earlier group. *Control path.*
 //!
-//! It asks to join under a new id, and keeps its files until a leader offers a Raft snapshot. Until
-//! then it reports its status to the meta leader, because the stream may have to continue from it.
+//! Such a replica asks to join its Raft group under a new member id, and keeps its files until a
+//! leader offers a Raft snapshot. Until then it reports its status to the meta leader, because the
+//! stream may have to continue from it.
 //!
-//! Invariant: files that may contain a message that the leader lacks are set aside, and never
-//! deleted. All remaining entries of the previous member are applied to them first.
+//! Invariant: files that may contain a message that the leader lacks are set aside (quarantined),
+//! and never deleted. All remaining entries of the previous member are applied to them first.
 
 use crate::cluster::messages::ReplicaStatus;
 use crate::stream::Stream;
@@ -23,26 +24,29 @@ pub(super) struct Stale {
     is_kept: bool,
     /// The stream has applied everything that the previous member's entries can supply.
     has_applied_all: bool,
-    /// Whether replay has skipped a hole in the previous member's log.
+    /// Whether replay has skipped a hole (a range of lost entries) in the previous member's Raft
+    /// log.
     has_passed_hole: bool,
     /// The first sequence that the previous member did not know to be committed.
     pub(super) first_uncommitted: Option<Sequence>,
     /// The sequence ranges that were lost in such holes.
     pub(super) lost_in_holes: Vec<(Sequence, Sequence)>,
-    /// Until when it keeps reporting its fork to the leader. `None` before the first report.
+    /// Until when the replica keeps reporting its fork (a history that has diverged) to the leader.
+    /// `None` before the first report.
     fork_told_until: Option<Now>,
     has_testified: bool,
-    /// As a founder: the next message to verify.
+    /// If the replica founds a new group: the next message to verify.
     pub(super) verified: Sequence,
-    /// As a founder: whether its segments have been padded to their former lengths.
+    /// If the replica founds a new group: whether its segments have been padded to their former
+    /// lengths.
     pub(super) has_padded: bool,
 }
 
 /// How long a fork is reported. A leader of an earlier release never responds.
 const FORK_TOLD_FOR: Duration = Duration::from_secs(5);
 
-/// Applies only the messages and removals in entries. After a hole, a state change could depend on
-/// changes that were lost.
+/// A state machine for the entries after a hole. It applies only messages and removals, because a
+/// change to a saved state could depend on changes that were lost.
 struct AfterHole<'a> {
     stream: &'a mut Stream,
     lost: &'a mut Vec<(Sequence, Sequence)>,
@@ -69,7 +73,7 @@ impl StateMachine for AfterHole<'_> {
 }
 
 impl Stale {
-    /// `is_sound` means that the member is intact, and was only superseded by a later group.
+    /// `is_intact` means that the member is intact, and was only superseded by a later group.
     pub(super) fn new(earlier: Option<Replica>, is_sound: bool) -> Box<Stale> {
         let group = earlier.as_ref().map(|it| &it.group);
         let mut status = group.map(status_of).unwrap_or_default();
@@ -125,7 +129,7 @@ impl Stale {
         Some(self.continuation(log)?.reach(log.applied().index))
     }
 
-    /// Runs one slice of applying all of the previous member's entries to `stream`, whether
+    /// Runs a bounded part of applying all of the previous member's entries to `stream`, whether
     /// committed or not.
     pub(super) fn apply_all(&mut self, stream: &mut Stream) -> Rest {
         if self.continuation(stream.log()).is_none() {
@@ -171,8 +175,9 @@ impl Stale {
         self.has_applied_all = false;
     }
 
-    /// Handles a snapshot offer to `joiner` from a leader with these `gaps`. Returns whether the
-    /// files can be replaced now. Until then, the leader repeats its offer.
+    /// Handles a leader's snapshot offer to `joiner`, the new member. `gaps` are the sequence
+    /// ranges that the leader lacks. Returns whether the files can be replaced now. Until then, the
+    /// leader repeats its offer.
     pub(super) fn may_be_replaced(
         &mut self,
         log: &mut Log,

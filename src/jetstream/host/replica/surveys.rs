@@ -1,7 +1,8 @@
-//! Responds to the meta leader's surveys, which gather the streams for a list. *Control path.*
+//! Responds to the meta leader's queries, which gather stream info for a list request. *Control
+//! path.*
 //!
 //! Invariant: a response names a group's leader only if a majority has confirmed that leader after
-//! the survey arrived.
+//! the query arrived.
 
 use super::StreamReplica;
 use crate::cluster::messages::{self, ControlMessage};
@@ -12,12 +13,12 @@ use trunkline_base::clock::Now;
 use trunkline_consensus::Peer;
 use trunkline_log::Position;
 
-/// A survey that is waiting at a leader.
+/// A query that is waiting at a leader.
 #[derive(Debug)]
 pub(super) struct Survey {
     number: u64,
     from: Peer,
-    /// Leadership is confirmed once the log is durable up to this position.
+    /// Leadership is confirmed once the stream's log is committed up to this position.
     position: Position,
     until: Now,
 }
@@ -25,7 +26,7 @@ pub(super) struct Survey {
 /// After this time, the stream is reported without a leader. A list request waits 2 s for its
 /// streams.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(1500);
-/// Maximum number of waiting surveys. The meta leader gathers no more lists than this at once.
+/// Maximum number of waiting queries. The meta leader gathers no more lists than this at once.
 const WAITING_MAX: usize = 256;
 
 impl StreamReplica {
@@ -45,6 +46,7 @@ impl StreamReplica {
             return self.send_survey_response(view, number, from, with_info.then_some(is_serving));
         };
         if !has_room {
+            // Too many queries are waiting, so respond without naming a leader.
             return self.send_survey_response(view, number, from, Some(false));
         }
         log.confirm_lead();
@@ -58,7 +60,7 @@ impl StreamReplica {
         view.context.scheduler.busy.add(view.key);
     }
 
-    /// Responds to the surveys that are confirmed or have timed out. Returns the next deadline.
+    /// Responds to the queries that are confirmed or have timed out. Returns the next deadline.
     #[inline]
     pub(super) fn run_surveys(&mut self, view: &mut StreamView<'_>) -> Now {
         loop {
@@ -84,7 +86,7 @@ impl StreamReplica {
         }
     }
 
-    /// Sends the response to a survey. `names_leader` is `None` if only the stream's usage was
+    /// Sends the response to a query. `include_leader` is `None` if only the stream's usage was
     /// requested.
     fn send_survey_response(
         &self,

@@ -5,10 +5,10 @@
 //! seconds.
 //!
 //! Invariants
-//! - A held response is sent unchanged only if an entry that ends after it was committed with the
-//!   index and term under which it was proposed. That proves that nothing came between its request
-//!   and that entry.
-//! - Every held response is sent, or replaced by an error, within [`FATE_WAIT`].
+//! - A held response is sent unchanged only if a later Raft entry of the same leader was committed,
+//!   with the index and term under which it was proposed. That proves that no other leader's entry
+//!   came between the response's request and that entry.
+//! - Every held response is sent, or replaced by an error, within [`OUTCOME_TIMEOUT`].
 
 use super::StreamReplica;
 use super::retirement::SUCCESSOR_FIRST;
@@ -24,7 +24,8 @@ use trunkline_consensus::replica::TURN_WAIT_MAX;
 use trunkline_consensus::{Group, Identity};
 use trunkline_log::Position;
 
-/// The responses held by a host's former leaders, by stream number.
+/// The responses held by the former leaders among an account's streams on this shard, by stream
+/// number.
 #[derive(Debug, Default)]
 pub(super) struct UncommittedAnswers {
     of_streams: BTreeMap<u64, Vec<HeldAnswers>>,
@@ -60,12 +61,13 @@ const FATE_WAIT: Duration = Duration::from_secs(2);
 const ANSWERS_A_SLICE: usize = 256;
 
 const STALL_TICK: Duration = Duration::from_secs(1);
-/// Number of ticks after which API responses are given up. Clients wait five seconds for them.
+/// Number of ticks after which held API responses are replaced by errors. Clients wait five seconds
+/// for them.
 const TICKS_OF_REQUESTS: u32 = 4;
-/// Minimum wait before publishes are given up. A late acknowledgement serves a publisher better
-/// than an early error, so only ticks in which the whole server commits nothing count, up to
-/// [`TURN_WAIT_MAX`]. Both limits are at least twice `peer_timeout`, so that a tolerated pause
-/// fails no publish.
+/// Minimum wait before held publish acknowledgements are replaced by errors. A late acknowledgement
+/// serves a publisher better than an early error, so a tick only counts if the whole server commits
+/// nothing during it. After [`MAX_COMMIT_WAIT`], they fail regardless. Both limits are at least
+/// twice `peer_timeout`, so that a tolerated pause fails no publish.
 const PUBLISH_WAIT_MIN: Duration = Duration::from_secs(8);
 
 impl HeldAnswers {
@@ -101,6 +103,7 @@ impl UncommittedAnswers {
                 // A term's entries end where a later term starts.
                 let known = index.min(group.committed()).max(group.cache().0);
                 match group.at(known).map(|(term, _)| term) {
+                    // A later term has replaced the entry, so it was not committed.
                     Some(found) if found > term => held.answers.settle_entry(false),
                     Some(found) if known >= index => held.answers.settle_entry(found == term),
                     _ => break,
@@ -110,7 +113,7 @@ impl UncommittedAnswers {
         }
     }
 
-    /// Sends one slice of the responses whose outcome is known, or whose wait has expired.
+    /// Sends a bounded number of the responses whose outcome is known, or whose wait has expired.
     pub(super) fn run(&mut self, responder: &mut Responder) {
         let now = responder.time.now;
         if self.next_time() > now {

@@ -1,10 +1,11 @@
-//! The steps of a move that are specific to a clustered host. *Per move.*
+//! The steps of moving a stream to another shard that are specific to a cluster. *Per move.*
 //!
-//! The coordinator takes the role of the front. Before the host asks it, the stream's member holds
-//! back new updates until the write-ahead log has completed those in flight.
+//! The server's coordinator approves the move, as the account's frontend does on a standalone
+//! server. Before the stream's host asks for approval, the stream's Raft member holds back new
+//! updates until the write-ahead log has completed those in flight.
 //!
 //! Invariant: a move is cancelled as soon as the replica has more to do than lead or follow, unless
-//! the coordinator has already agreed. In that case the replica is frozen
+//! the coordinator has already agreed. In that case the replica is frozen, and buffers its input
 //! (`replica::replica_move`).
 
 use super::{Moves, Stage};
@@ -66,7 +67,8 @@ impl StreamHost {
         context.end_move(id, false);
     }
 
-    /// Asks the coordinator for the move or cancels it, after a leaving stream's replica has run.
+    /// Called after a leaving stream's replica has run. Either asks the coordinator to approve the
+    /// move, or cancels the move.
     #[cold]
     pub(in crate::host) fn review_move(&mut self, key: u32) {
         let streams = &mut self.streams;

@@ -1,8 +1,10 @@
-//! Moves an open stream to the host on another shard. *Per move, not per message.*
+//! Moves an open stream to the host on another shard. A *host* runs an account's streams on one
+//! shard, and the account's *frontend* owns its catalog. *Per move, not per message.*
 //!
 //! 1. The old host stops submitting file operations for the stream. Once none are in flight, and
-//!    the shard's write-ahead log holds none of the stream's data, it asks the front.
-//! 2. The front treats the move as a change: it holds back requests until the move is confirmed.
+//!    the shard's write-ahead log holds none of the stream's data, the old host asks the frontend
+//!    to approve the move.
+//! 2. The frontend treats the move as a change: it holds back requests until the move is confirmed.
 //! 3. The new host subscribes on behalf of the stream, and queues incoming messages in a backlog.
 //! 4. Shard by shard, the stream's traffic switches from the old host to the new one ([`Gate`]).
 //!    The stream keeps running meanwhile.
@@ -10,13 +12,14 @@
 //!    host message, with its consumers, its cache and its unsent responses. The new host confirms
 //!    the move.
 //!
-//! In a cluster, the coordinator takes the role of the front, and the stream's replica moves too
+//! In a cluster, the coordinator takes the role of the frontend, and the stream's replica moves too
 //! (`in_cluster`).
 //!
 //! Invariants
 //! - The stream receives each message once, and each publisher's messages in order.
 //! - The result of a file operation arrives at the host that has the stream.
-//! - The front never waits for a disk. Until the front is asked, the old host can cancel the move.
+//! - The frontend never waits for a disk. Until the frontend is asked, the old host can cancel the
+//!   move.
 //! - Only a host that is the sole subscriber can send "no responders", because the shard drops that
 //!   status if another subscription also receives the request. So the old host's statuses travel
 //!   with the stream.
@@ -88,7 +91,7 @@ struct Leaving {
     from: ShardId,
     to: ShardId,
     stage: Stage,
-    /// When the move is cancelled. `NEVER` once the front has agreed.
+    /// When the move is cancelled. `NEVER` once the frontend has agreed.
     until: Now,
 }
 
@@ -100,15 +103,15 @@ enum Stage {
     Settling,
     /// In a cluster: updates of the stream's member are in flight in the write-ahead log.
     Draining,
-    /// The front has been asked.
+    /// The host has requested the frontend's approval.
     Asked,
 }
 
-/// How long a stream's writes are held while it waits for the disk and the front, before the move
-/// is cancelled.
+/// How long a stream's writes are held while it waits for the disk and the frontend, before the
+/// move is cancelled.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum number of a host's streams that are waiting to move. The front moves one at a time.
+/// Maximum number of a host's streams that are waiting to move. The frontend moves one at a time.
 const LEAVING_MAX: usize = 16;
 
 /// Maximum number of requests without a responder that travel with a stream. The clients of further
@@ -181,7 +184,7 @@ impl Moves {
         }
     }
 
-    /// Asks the front for the move, once the write-ahead log has released the stream, unless the
+    /// Asks the frontend for the move, once the write-ahead log has released the stream, unless the
     /// move was cancelled.
     #[cold]
     pub(super) fn ask_front(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
@@ -197,7 +200,7 @@ impl Moves {
         }
     }
 
-    /// Cancels the moves that have waited too long for the disk or the front.
+    /// Cancels the moves that have waited too long for the disk or the frontend.
     #[inline]
     pub(super) fn run(&mut self, streams: &mut StreamTable, context: &mut HostContext, now: Now) {
         let is_due = |(key, leaving): (&u32, &Leaving)| {
@@ -218,7 +221,8 @@ impl Moves {
         }
     }
 
-    /// Handles the front's approval of a move. Returns `false` if the stream can no longer leave.
+    /// Handles the frontend's approval of a move. Returns `false` if the stream can no longer
+    /// leave.
     pub(super) fn leave(
         &mut self,
         streams: &mut StreamTable,
@@ -244,7 +248,8 @@ impl Moves {
         let open = streams[key].as_open().expect("it is open");
         let config = Box::new(open.stream.config().clone());
         if replica.is_none() {
-            // A request in flight may create a consumer, whose pull requests must pass the gates.
+            // A request in flight may create a consumer, whose pull requests must switch over too.
+            // So subscribe to them now.
             streams.view(key, context).serve(true, config.allow_direct);
         }
         self.gates.push_back(Gate::Leaving {
@@ -290,6 +295,7 @@ impl Moves {
                 if let Some((replicas, replica)) = replicas.zip(replica) {
                     replicas.expect(&mut streams.view(key, context), &replica);
                 }
+                // Two events are outstanding: the stream's arrival and the gate's switch.
                 self.arriving.insert(key, 2);
                 self.gates.push_back(Gate::Arriving {
                     stream: id,
@@ -324,7 +330,7 @@ impl Moves {
         key: u32,
     ) {
         if context.scheduler.is_stopping {
-            // During shutdown, this host writes the stream's files.
+            // During shutdown the stream stays here, so that this host writes its files.
             return;
         }
         let leaving = self.leaving.remove(&key).expect("it is leaving");
@@ -393,8 +399,8 @@ impl Moves {
 /// Whether nothing on this host is waiting for the stream, and this host has nothing to report to a
 /// user about it.
 fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
-    // The subscriptions of feeds and transfers change too often to pass a gate. A follower runs no
-    // feeds.
+    // The subscriptions of feeds (mirrors and sources) and of transfers (backups and restores)
+    // change too often to be switched by a gate. A follower runs no feeds.
     let is_follower = context.cluster.is_some() && !slot.is_serving;
     let is_sound = |open: &OpenStream| {
         !open.stream.log().wants_retry()
@@ -411,7 +417,8 @@ fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
 }
 
 impl StreamView<'_> {
-    /// Responds to a request for this stream as if it had no subscriber.
+    /// Responds to a request for this stream as if it had no subscriber. During a move, the request
+    /// is kept instead, and the new host sends the status.
     #[cold]
     pub(super) fn no_responders(&mut self, request: &Publication<'_>) {
         match &mut self.slot.unanswered {
@@ -430,7 +437,7 @@ impl StreamView<'_> {
 }
 
 impl HostContext {
-    /// Reports the result of an approved move to the front or the coordinator.
+    /// Reports the result of an approved move to the frontend or the coordinator.
     fn end_move(&mut self, id: StreamId, is_made: bool) {
         match &mut self.cluster {
             Some(cluster) => cluster.answer_move(id, is_made),

@@ -66,7 +66,8 @@ impl PublishAcks {
         &self.start
     }
 
-    /// Appends the payload of an ack, which is empty while a batch is open.
+    /// Appends the payload of an ack to `bytes`. Appends nothing for an outcome without a sequence,
+    /// such as a message whose batch is still open.
     #[inline]
     pub(in crate::stream) fn write(&self, accepted: &Accepted, bytes: &mut Vec<u8>) {
         let (Accepted::Stored(sequence)

@@ -1,5 +1,5 @@
-//! A queue of publishes that wait for a file read: either a counter's value, or the index entry of
-//! a message that an earlier publish displaces. *Off the hot path.*
+//! A queue of publishes that wait for a file read. The read is for either a counter's value, or the
+//! index entry of a message that a publish would remove to stay within a limit. *Off the hot path.*
 
 use super::Quota;
 use crate::stream::Publication;
@@ -11,8 +11,8 @@ use trunkline_log::buffers::shrink;
 pub(in crate::stream) struct Backlog {
     messages: VecDeque<QueuedMessage>,
     bytes: usize,
-    /// The latest quota given to the queued messages. It applies to those that remain when the
-    /// stream stops.
+    /// The latest quota given to the queued messages. It is used for the messages that are still
+    /// queued when the stream stops.
     pub(in crate::stream) quota: Quota,
 }
 

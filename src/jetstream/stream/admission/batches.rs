@@ -37,11 +37,12 @@ pub(in crate::stream) struct Batch {
     ends: u64,
 }
 
-/// These limits are nats-server's. The configuration may override the one on open batches.
+/// Limits on the open batches of a stream, and on the length of a batch ID, as in nats-server. The
+/// configuration may override the first.
 const OPEN_MAX: u64 = 50;
 const ID_BYTES_MAX: usize = 64;
 
-/// Maximum number of queued advisories. The host drains them every time it runs the stream.
+/// Maximum number of queued advisories. They are drained every time the stream runs.
 const ABANDONED_MAX: usize = 1024;
 
 impl AtomicBatches {
@@ -104,7 +105,8 @@ impl Batch {
         self.messages.push(message);
     }
 
-    /// Adds the message that commits the batch.
+    /// Adds the message that commits the batch. If that message is only an end marker, the previous
+    /// one gets the commit header instead.
     pub(in crate::stream) fn close(&mut self, message: &Publication<'_>, end: End) {
         if end == End::Stored {
             self.add(message);
@@ -138,7 +140,7 @@ impl Batch {
 
 /// A message's position in its batch, from its headers.
 pub(in crate::stream) struct BatchPosition {
-    /// Starts at 1.
+    /// The message's number within the batch, starting at 1.
     sequence: u64,
     pub(in crate::stream) end: End,
 }
@@ -147,6 +149,7 @@ pub(in crate::stream) struct BatchPosition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::stream) enum End {
     No,
+    /// The message commits the batch, and is stored as its last message.
     Stored,
     /// The message only commits the batch, and is not stored.
     Empty,

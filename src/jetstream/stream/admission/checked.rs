@@ -27,9 +27,10 @@ pub(in crate::stream) struct Checked<'a> {
     pub(in crate::stream) has_schedule: bool,
     /// The subject of the schedule that this message cancels.
     pub(in crate::stream) ends: Option<&'a [u8]>,
-    /// Messages without interest are not stored.
+    /// `false` if the stream has interest retention and no consumer wants the message. It is then
+    /// not stored.
     pub(in crate::stream) is_wanted: bool,
-    /// The new value of its counter.
+    /// The new value of the message's counter, if the stream has counters.
     pub(in crate::stream) value: Option<String>,
 }
 
@@ -57,7 +58,8 @@ impl<'a> Checked<'a> {
             && *seconds < least
             && target.config.max_msgs_per_subject != 1
         {
-            // If the message expired while an earlier marker still existed, it would get no marker.
+            // Raise the TTL to that of delete markers. If the message expired while an earlier
+            // marker for its subject still existed, it would get no marker of its own.
             *seconds = least;
             let value = least.to_string();
             headers = Cow::Owned(block::with(&headers, "Nats-TTL", value.as_bytes()));

@@ -21,7 +21,8 @@ pub(super) struct PublishChecks<'a> {
     pub(super) config: &'a StreamConfig,
     pub(super) log: &'a Log,
     pub(super) schedules: &'a Schedules,
-    /// The meter reading at which [`SEARCH_STEPS`] are used up.
+    /// The meter reading at which [`MAX_SEARCH_STEPS`] are used up. The log's meter counts work in
+    /// steps.
     pub(super) search_end: Mark,
 }
 
@@ -35,7 +36,7 @@ pub(in crate::stream) enum Origin {
     Schedule,
     /// A delete marker. Its subject comes from a stored message, so it is already transformed.
     Marker,
-    /// The mirrored stream or, for `Source`, a source. The origin has already checked the headers.
+    /// The mirrored stream. Like a source, it has already checked the headers.
     Mirror,
     Source,
 }
@@ -103,7 +104,7 @@ impl PublishChecks<'_> {
         if expected.is_some_and(|name| name != self.config.name.as_bytes()) {
             return Err(errors::STREAM_NOT_MATCH);
         }
-        // An invalid TTL is detected later.
+        // An invalid TTL passes here, and is rejected by a later check.
         let lifetime = publish_headers.get(Name::Ttl).and_then(Lifetime::read);
         if lifetime.is_some() && !self.config.allow_msg_ttl {
             return Err(errors::MESSAGE_TTL_DISABLED);
@@ -164,6 +165,7 @@ impl PublishChecks<'_> {
     /// subjects match.
     fn last_among_recent(&self, filter: &Filter) -> Option<Sequence> {
         let mut last = self.log.state().last + 1;
+        // Search backwards for one matching message.
         let is_found = self.log.go_back(&mut last, &mut 1, filter);
         (is_found && self.log.is_indexed(last)).then(|| {
             let subject = self.log.subject_of(last);
@@ -184,7 +186,7 @@ impl PublishChecks<'_> {
         let is_copy = matches!(origin, Origin::Mirror | Origin::Source);
         match self.config.rollup_is_allowed() {
             false if origin.is_client() => return refuse("rollup not permitted"),
-            // The header is kept, but removes nothing.
+            // A mirrored or sourced message keeps the header, but the rollup is not applied.
             false if is_copy => return Ok(None),
             _ => {}
         }

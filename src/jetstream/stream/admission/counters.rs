@@ -17,8 +17,9 @@ use trunkline_base::budget::price;
 use trunkline_log::{Log, Lookup, Sequence};
 use trunkline_protocols::protocol::headers;
 
-/// The counter values loaded for the current message or batch. They are copied here because the
-/// cache may evict one while the next is being read.
+/// The counter values loaded for the current message or batch. They are keyed by the sequence of
+/// the message that holds them, and are copied here because the cache may evict one while the next
+/// is being read.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Counters {
     /// `None` means that the counter is corrupt.
@@ -30,7 +31,7 @@ pub(in crate::stream) struct Counters {
 }
 
 /// The header of a counter that aggregates the counters of other streams. It holds the last value
-/// of each, by stream and subject.
+/// of each of those counters, by stream and subject.
 pub(super) const SOURCES: &str = "Nats-Counter-Sources";
 
 /// The payload of a counter.
@@ -48,8 +49,8 @@ pub(super) struct Number {
     digits: Vec<u8>,
 }
 
-/// Maximum size of the counters of one atomic batch, both before and within it. A batch cannot be
-/// interrupted, and this many bytes take about 10 ms.
+/// Maximum size of the counter values that one atomic batch loads, and of the values that it
+/// produces. A batch cannot be interrupted, and this many bytes take about 10 ms.
 pub(super) const BATCH_BYTES_MAX: usize = 2 << 20;
 
 impl Number {
@@ -189,8 +190,8 @@ impl Counters {
     }
 
     /// Rewrites the headers of a sourced message, so that its increment is the change in the
-    /// origin's counter since the last message. Messages that the origin has lost in the meantime
-    /// are thus counted too.
+    /// source's counter since its last sourced message. Increments whose messages the source has
+    /// removed in the meantime are thus counted too.
     pub(in crate::stream) fn add_source(
         &mut self,
         log: &mut Log,

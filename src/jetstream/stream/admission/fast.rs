@@ -3,8 +3,8 @@
 //! next one.
 //!
 //! Each message is stored immediately. Its reply subject describes it: `<prefix>.<batch>.<messages
-//! between answers>.<ok or fail>.<number>.<operation>.$FI`. After a gap, a batch continues with
-//! `ok`, and ends with `fail`.
+//! between acks>.<ok or fail>.<number>.<operation>.$FI`. After a gap in the numbers, a batch
+//! continues if its mode is `ok`, and ends if its mode is `fail`.
 //!
 //! A service import replaces the reply subject, and puts the original one in `Nats-Request-Info`.
 //!
@@ -44,11 +44,11 @@ pub(in crate::stream) struct FastBatches {
 #[derive(Debug)]
 pub(in crate::stream) struct FastBatch {
     _permit: BatchPermit,
-    /// The batch number of the last message received.
+    /// The number, within the batch, of the last message received.
     pub(in crate::stream) last: u64,
     /// The stream sequence of the last message stored.
     pub(in crate::stream) stored: Sequence,
-    /// The last batch number acked to the client.
+    /// The number, within the batch, of the last message acked to the client.
     told: u64,
     /// The number of messages between two acks.
     every: u64,
@@ -59,7 +59,8 @@ pub(in crate::stream) struct FastBatch {
     is_saved: bool,
 }
 
-/// A batch as saved in the log: `last`, `stored`, `told`, `every`, `every_max` and `gaps_are_fine`.
+/// A batch as saved in the log: `last_received`, `last_stored`, `last_acked`, `ack_interval`,
+/// `max_ack_interval` and `allows_gaps`.
 type SavedBatch = (u64, Sequence, u64, u64, u64, bool);
 
 /// The parsed reply subject of a fast batch message.
@@ -117,7 +118,8 @@ pub(in crate::stream) struct Notifier<'a> {
     pub(in crate::stream) to: &'a [u8],
 }
 
-/// These limits are nats-server's. The configuration may override the one on open batches.
+/// Limits on the open batches of a stream, on the length of a batch ID, and on the ack interval, as
+/// in nats-server. The configuration may override the first.
 const OPEN_MAX: u64 = 1000;
 const ID_BYTES_MAX: usize = 64;
 const EVERY_MAX: u64 = 500;
@@ -137,7 +139,7 @@ pub(in crate::stream) fn reply_of<'a>(
     original_reply(publish_headers.requester?, message.reply).map(Cow::Owned)
 }
 
-/// Recovers that reply subject for a message that came through a service import.
+/// Recovers the original reply subject of a fast batch message that came through a service import.
 fn original_reply(requester: &[u8], reply: &[u8]) -> Option<Vec<u8>> {
     if !is_imported_reply(reply) || memchr::memmem::find(requester, SUFFIX).is_none() {
         return None;
@@ -308,6 +310,8 @@ impl<'a> FastBatchReply<'a> {
             Ok(every @ 1..) => every.unsigned_abs().min(u16::MAX.into()),
             _ => EVERY,
         };
+        // The operation codes are 0 for start, 1 for append, 2 for commit, 3 for end and 4 for
+        // ping. Only message 1 can start a batch.
         let operation = match (operation, number) {
             (_, 0 | u64::MAX) => return None,
             (0, 1) | (1, 2..) => Operation::Add,
@@ -407,6 +411,8 @@ impl FastBatches {
         client: &mut Notifier<'_>,
     ) -> Result<Next, ApiError> {
         let is_commit = tag.operation == Operation::Commit;
+        // The first message of a batch that allows no gaps. Its outcome is reported like that of a
+        // plain publish.
         let is_strict_first = batch.last == 1 && !batch.gaps_are_fine;
         match stored {
             Ok(sequence) => batch.stored = sequence,

@@ -1,5 +1,5 @@
-//! Fast admission for a message batch: computes how many plain messages a stream is certain to
-//! accept, so that each needs only a few comparisons. *Hot path.*
+//! Fast admission for consecutive publishes: computes how many plain messages a stream is certain
+//! to accept, so that each needs only a few comparisons. *Hot path.*
 //!
 //! A message is *plain* if it belongs to no atomic or fast batch, and its headers request nothing
 //! but checks of its ID and of the stream's name.
@@ -15,11 +15,11 @@ use crate::stream::headers::{self, PublishHeaders};
 use trunkline_log::{NewMessage, Storage};
 
 /// The capacity that a stream is certain to have for plain messages. It does not include space
-/// freed by the messages that they displace.
+/// freed by removing older messages to stay within limits.
 #[derive(Debug)]
 pub(in crate::stream) struct Headroom {
     messages: u64,
-    /// In bytes as the limits count them.
+    /// The remaining bytes, counted as the stream's limits count them.
     bytes: u64,
     /// Maximum size of one message's headers and payload.
     size_max: usize,
@@ -127,7 +127,7 @@ impl Headroom {
         self.bytes = self.bytes.min(bytes);
     }
 
-    /// Reserves capacity for a message to the stream named `stream`, if it is plain and fits.
+    /// Reserves capacity for a message to the stream named `stream_name`, if it is plain and fits.
     #[inline(always)]
     pub(in crate::stream) fn admit<'a>(
         &mut self,

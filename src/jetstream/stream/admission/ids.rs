@@ -20,8 +20,8 @@ pub(in crate::stream) struct MessageIds {
     /// around.
     first_key: u32,
     count: usize,
-    /// Maps each ID to its latest entry. Unlike a `HashMap`, this table grows without stalling the
-    /// shard.
+    /// Maps each ID to the key of its latest entry. Unlike a `HashMap`, this table grows without
+    /// stalling the shard.
     latest: KeyTable,
 }
 
@@ -56,8 +56,8 @@ const EXPIRED_PER_CALL: usize = 1024;
 /// The memory used by an ID, including its share of the table, which is between half full and full.
 const ID_BYTES: usize = size_of::<IdEntry>() + 16;
 
-/// Saved IDs start with the seed and with hashes of this text, which detect that another version
-/// uses a different hash function.
+/// A text whose hashes are saved together with the IDs and the seed. If another version computes
+/// different hashes for it, its hash function has changed, and the saved IDs are unusable.
 const PROBE: &[u8] =
     b"Each length has its own way through the hash function, so this text is long \
                        enough for all of them, and each of its beginnings counts. It takes more \
@@ -83,7 +83,7 @@ impl IdRange {
 }
 
 impl MessageIds {
-    /// `seed` must be secret.
+    /// Creates an empty set. `seed` must be secret, so that clients cannot craft collisions.
     pub(in crate::stream) fn new(seed: u64) -> MessageIds {
         MessageIds {
             seed,
@@ -138,7 +138,7 @@ impl MessageIds {
         self.replace(self.key_of(short), short, sequence, time);
     }
 
-    /// Adds an ID, superseding its previous entry `earlier`.
+    /// Adds an ID, superseding its previous entry `previous_key`.
     #[inline]
     fn replace(
         &mut self,
@@ -275,8 +275,8 @@ impl MessageIds {
         [self.seed, hashes.fold(0, u64::wrapping_add)]
     }
 
-    /// Creates an empty set with the keys from [`MessageIds::saved_keys`]. Returns `None` if they
-    /// now produce different hashes.
+    /// Creates an empty set with the seed and probe hash from [`MessageIds::saved_keys`]. Returns
+    /// `None` if the seed now produces a different probe hash.
     pub(in crate::stream) fn with_saved_keys(saved: [u64; 2]) -> Option<MessageIds> {
         Some(MessageIds::new(saved[0])).filter(|ids| ids.saved_keys() == saved)
     }
@@ -315,7 +315,8 @@ impl MessageIds {
         Some(run.sequence + 1)
     }
 
-    /// Loads the output of [`MessageIds::save_run`], omitting IDs outside the window.
+    /// Loads the output of [`MessageIds::save_run`], omitting IDs outside the window. Returns
+    /// `None` if the data is truncated.
     pub(in crate::stream) fn restore_run(
         &mut self,
         mut saved: &[u8],
@@ -344,7 +345,8 @@ fn take<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
     rest.split_off(..BYTES)?.try_into().ok()
 }
 
-/// The table uses the upper 32 bits of the hash.
+/// The hash of a fingerprint in `latest`. Only the upper 32 bits are filled, because the table uses
+/// only those.
 fn hash_of(short: IdFingerprint) -> u64 {
     u64::from(short[0]) << 32
 }

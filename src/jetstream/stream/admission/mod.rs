@@ -2,7 +2,7 @@
 //! that. *Hot path.*
 //!
 //! The checks run in nats-server's order. A client only sees the first error, so the order is part
-//! of the protocol. The checks read the stream through a [`Target`], and change nothing.
+//! of the protocol. The checks read the stream through an [`AdmissionContext`], and change nothing.
 //!
 //! | one message | |
 //! |---|---|
@@ -87,7 +87,8 @@ pub(super) struct Admission {
     pub(super) counters: Counters,
     pub(super) backlog: Backlog,
     pub(super) acks: PublishAcks,
-    /// The number of messages rejected as too busy that were not yet reported to the host.
+    /// The number of messages that were rejected because the stream was too busy, and that have not
+    /// been counted in the account's stats yet.
     pub(super) busy_refusals: u64,
     /// While a delete marker is being stored: why the message that it replaces is removed.
     pub(super) marker_cause: Option<Cause>,
@@ -124,8 +125,8 @@ pub(super) enum Declined {
     Unread,
 }
 
-/// Maximum number of tokens in a stored subject. Each may take a node of 64 bytes. nats-server has
-/// no limit.
+/// Maximum number of tokens in a stored subject. Each token may need a 64-byte node in the subject
+/// index. nats-server has no limit.
 pub(super) const STORED_TOKENS_MAX: usize = 256;
 
 /// Maximum size of a message in file storage, as in nats-server.
@@ -157,7 +158,8 @@ impl Declined {
 }
 
 impl Admission {
-    /// `seed` must be secret.
+    /// Creates the admission state of a stream. `seed` keys the hashes of message IDs, and must be
+    /// secret.
     pub(super) fn new(config: &StreamConfig, server: &Server, seed: u64) -> Admission {
         Admission {
             ids: MessageIds::new(seed),
@@ -270,9 +272,9 @@ impl Admission {
         target.check_size(own.unwrap_or(message.headers.len()) + message.payload.len())?;
         let mut has_schedule = false;
         let mut rollup = None;
-        // For replicated streams, nats-server checks in a different order. A publish that is
-        // retried after a failover then learns that it was stored, even though its expected
-        // sequence is stale.
+        // For replicated streams, nats-server checks in a different order. It checks for duplicates
+        // first. A publish that is retried after a failover then learns that it was stored, even
+        // though its expected sequence is stale.
         let has_replicas = origin.is_client() && target.config.num_replicas > 1;
         if !message.headers.is_empty() {
             let checks = target.checks(message, publish_headers);
@@ -454,8 +456,8 @@ impl<'a> Target<'a> {
             || self.damage.needs_user()
     }
 
-    /// Returns the subject of the schedule that a message cancels. For a mirror or source that
-    /// amounts to a rollup, which it may not allow.
+    /// Returns the subject of the schedule that a message cancels. On a stream without schedules,
+    /// such as a mirror, cancelling amounts to a rollup, so it only applies if rollups are allowed.
     #[inline]
     fn schedule_removed_by<'b>(&self, publish_headers: &PublishHeaders<'b>) -> Option<&'b [u8]> {
         let ended = publish_headers.ended_schedule();

@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 use trunkline_base::budget::price;
 use trunkline_log::{FileError, Log, Sequence, Storage, SubjectId, SubjectState};
 
-/// Maximum total size of an account's open atomic batches. nats-server keeps them on disk.
+/// Maximum total size of an account's open atomic batches. They are held in memory, whereas
+/// nats-server keeps them on disk.
 pub const BATCHES_BYTES_MAX: usize = 64 << 20;
 
 /// The remaining capacity of the account and the server for this stream's type of storage.
@@ -26,8 +27,8 @@ pub struct Quota {
     pub server: u64,
     /// The free disk space of the followers in that majority.
     pub disks: u64,
-    /// Whether the index may grow. Displacing messages frees no index space, because their IDs are
-    /// kept.
+    /// Whether the index may grow. Displacing messages frees no index space, because their message
+    /// IDs are kept for deduplication.
     pub has_index: bool,
     /// The capacity for the messages of this stream's open batches.
     pub batches: usize,
@@ -45,7 +46,7 @@ impl Quota {
         is_paced: false,
     };
 
-    /// Returns the quota that remains after the stream has grown from `before` to `now` bytes.
+    /// Returns the quota that remains after the stream has grown from `old_bytes` to `new_bytes`.
     pub(in crate::stream) fn after(&self, before: u64, now: u64) -> Quota {
         let grown = now.saturating_sub(before);
         Quota {
@@ -75,7 +76,8 @@ struct Displaced<'a> {
     bytes: u64,
     /// The search stops once it has found this many bytes.
     enough: u64,
-    /// The last displaced message of some subjects. Their earlier messages are displaced too.
+    /// For each subject that `add_subject` has visited, the last displaced message. That subject's
+    /// earlier messages are displaced too, so `add_oldest` must not count them again.
     up_to: BTreeMap<SubjectId, Sequence>,
     visits: usize,
     /// Whether a search stopped early because part of the index is not in memory.
@@ -85,7 +87,7 @@ struct Displaced<'a> {
 /// Maximum number of messages that one search visits, which takes about 200 µs.
 const VISITS_MAX: usize = 1 << 16;
 
-/// The number of visited messages that cost one step of a budget.
+/// The number of visited messages that cost one step of the shard's work budget.
 const VISITS_PER_STEP: usize = 4;
 
 impl Target<'_> {
@@ -137,8 +139,9 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Returns an upper bound on how much the stream grows from `arrivals`, which total `bytes`. A
-    /// result that is at most `allowed` may be a large overestimate.
+    /// Returns an upper bound on how much the stream grows from `arrivals`, which total `bytes`.
+    /// The search stops as soon as the bound is within `allowed`, so such a result may be a large
+    /// overestimate.
     fn growth(&self, arrivals: &[Arrival<'_>], bytes: u64, allowed: u64) -> Result<u64, Declined> {
         let state = self.log.state();
         let limit = |value| match self.config.discard {
@@ -202,7 +205,7 @@ impl Displaced<'_> {
         self.bytes >= self.enough || self.visits >= VISITS_MAX
     }
 
-    /// Adds all of a subject's messages except for the last `kept`.
+    /// Adds all of a subject's messages except for the last `keep_count`.
     fn add_of_subject(&mut self, subject: SubjectId, state: SubjectState, kept: u64) {
         let Some(mut from) = self.log.first_of(subject) else {
             self.is_unread = true;

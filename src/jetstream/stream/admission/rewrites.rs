@@ -78,7 +78,7 @@ impl Rewrites {
         let transform = self.published.as_ref()?;
         let to = transform.apply(subject.as_bytes(), &mut below(random))?;
         let previous = log.subject(subject.as_bytes());
-        // nats-server also suppresses messages whose subject is not publishable.
+        // Like nats-server, do not republish to a destination that is not a valid publish subject.
         is_publishable(&to).then(|| Republished {
             to,
             previous: previous.map_or(0, |(_, state)| state.last),
@@ -115,6 +115,7 @@ impl Republished {
             ("Nats-Last-Sequence", previous.as_bytes()),
             ("Nats-Msg-Size", size.as_bytes()),
         ];
+        // The last header, `Nats-Msg-Size`, is only sent in place of the payload.
         let (added, payload) = if self.headers_only {
             (&added[..], &b""[..])
         } else {

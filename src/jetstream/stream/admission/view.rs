@@ -1,5 +1,5 @@
-//! The stream as the next message of a batch sees it: including the batch's earlier messages, which
-//! are not stored yet.
+//! Tracks the earlier messages of a batch, which are not stored yet. Each message of the batch is
+//! checked as if those were already in the stream.
 
 use super::checks::{PublishChecks, Rollup};
 use super::counters::Number;
@@ -17,7 +17,8 @@ pub(super) struct View {
     ids: BTreeSet<Box<[u8]>>,
     messages: u64,
     pub(super) bytes: u64,
-    /// The search limit shared by all messages of the batch. It is set by the first one.
+    /// Limits the work that all messages of the batch may spend on searching the log. The first
+    /// message sets it.
     pub(super) search_end: Option<Mark>,
 }
 
@@ -92,7 +93,8 @@ impl View {
         }
     }
 
-    /// Checks the cancellation of a schedule, which may itself be part of the batch.
+    /// Checks a message that cancels a schedule. That schedule may be an earlier message of the
+    /// same batch.
     fn check_scheduler(&self, checks: &PublishChecks<'_>) -> Result<(), ApiError> {
         let scheduler = checks
             .publish_headers

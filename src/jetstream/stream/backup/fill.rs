@@ -1,15 +1,16 @@
-//! A `STREAM.FILL` session, which applies the records of a live migration. *Hot path* of a
-//! migration.
+//! A `STREAM.FILL` session, which applies the records of a live migration. The client sends
+//! numbered chunks, which together form a sequence of records: messages, removals and commands.
+//! *Hot path* of a migration.
 //!
-//! Unlike a restore, it works on a stream that already has its replicas, so each change takes the
-//! leader's usual write path. A session holds no essential state: after any failure, the client
-//! starts a new one and resumes after the stream's last sequence.
+//! Unlike a restore, a session works on a stream that already has its replicas, so each change
+//! takes the leader's usual write path. A session holds no essential state: after any failure, the
+//! client starts a new one and resumes after the stream's last sequence.
 //!
 //! Invariants
 //! - Records are applied in order. A missing or rejected chunk ends the session.
-//! - The stream has no consumers while messages are appended. Otherwise consumers stay until they
-//!   are replaced, because the update that opens the stream may come from the client of an earlier
-//!   session.
+//! - The stream has no consumers while messages are appended. At other times, consumers stay until
+//!   they are replaced, because the update that opens the stream may come from the client of an
+//!   earlier session.
 
 use super::restore::{
     check_consumer, check_subject, failure, insufficient_storage, remaining_capacity,
@@ -38,14 +39,15 @@ use trunkline_log::{CHOSEN_SEQUENCE_MAX, Change, Filter, Found, NewMessage, Sequ
 pub(super) struct Fill {
     subject: String,
     next_chunk: u64,
-    /// The received record bytes. Those before `done` have been applied.
+    /// The received record bytes. Those before `applied_bytes` have been applied.
     records: Vec<u8>,
     done: usize,
     /// The reply subject of each unanswered chunk, and its end offset in `records`.
     owed: VecDeque<(Vec<u8>, usize)>,
-    /// If set, all other consumers must be removed before the next record.
+    /// If set, all consumers that are not listed must be removed before the next record.
     kept: Option<BTreeSet<String>>,
-    /// The progress of the record at `done`, if it is a removal that takes several slices.
+    /// The progress of the record at `applied_bytes`, if it is a removal that takes several slices
+    /// (bounded units of work).
     removal: Option<Purge>,
     found: Option<FoundMessages>,
     ends_at: Now,
@@ -176,7 +178,8 @@ impl Fill {
         (self.owed.iter_mut()).for_each(|(_, end)| *end = end.saturating_sub(done));
     }
 
-    /// Frees everything but the incomplete record, and returns how many of its bytes have arrived.
+    /// Frees everything but the incomplete record, and returns how many bytes of that record have
+    /// arrived.
     fn compact(&mut self) -> usize {
         if self.done > 0 {
             self.drop_done();
@@ -210,6 +213,7 @@ impl Fill {
             return Err(failure("the files cannot be written"));
         }
         let slice = stream.log.slice();
+        // Without index memory, there is no capacity at all.
         let room = remaining_capacity(stream, quota) * u64::from(quota.has_index);
         let bytes_max = stream.log.bytes().saturating_add(room);
         while !target.follower.core.log.meter.has_reached(slice) {
@@ -288,8 +292,8 @@ impl Fill {
         Ok(Rest::More)
     }
 
-    /// Responds to the chunks whose records are all applied, except possibly the one that ends at
-    /// `end`.
+    /// Responds to the chunks that end before `end`, which is the end of the next record. All of
+    /// their complete records have been applied.
     fn answer_chunks_before(&mut self, end: usize, room: u64, stream: &mut Core) {
         while self.owed.front().is_some_and(|(_, own)| *own < end) {
             let (to, _) = self.owed.pop_front().expect("it was there");
@@ -304,7 +308,7 @@ impl Fill {
 }
 
 impl FillTarget<'_> {
-    /// Removes one consumer that is not in `kept`. Returns whether there was one.
+    /// Removes one consumer that is not in `consumers_to_keep`. Returns whether there was one.
     fn remove_a_consumer(&mut self, kept: &BTreeSet<String>) -> bool {
         let stream = &mut *self.follower.core;
         stream.log.meter.count(price::STREAM_REQUEST);
@@ -393,7 +397,7 @@ impl FillTarget<'_> {
     }
 }
 
-/// Later timestamps do not fit in the API's signed integers.
+/// The latest allowed timestamp. Later ones do not fit in the API's signed integers.
 const TIME_MAX: u64 = i64::MAX.cast_unsigned();
 
 fn refuse(stream: &mut Core, to: &[u8], error: &ApiError) {
@@ -405,7 +409,8 @@ fn out_of_order(sequence: Sequence) -> ApiError {
     failure(format_args!("message sequence {sequence} out of order"))
 }
 
-/// Skips the sequences of messages that the original removed from its end before they were copied.
+/// Skips the sequences of messages that the original stream removed from its end before they were
+/// copied.
 fn skip_to(stream: &mut Core, next: Sequence, time: u64) -> Result<(), ApiError> {
     if !(stream.log.next_sequence() + 1..=CHOSEN_SEQUENCE_MAX).contains(&next) {
         return Err(out_of_order(next));

@@ -2,9 +2,9 @@
 //! directory: its configuration, its blocks in order, its index, and then its consumers. Early 2.10
 //! versions put the index before the blocks.
 //!
-//! Tombstones are applied as they are read. The index then removes the messages whose removal left
-//! no trace in the blocks. An index that is newer than the blocks is ignored, because the backup
-//! lacks the messages that replaced the removed ones.
+//! Tombstones are applied as they are read. A *sweep* over the index then removes the messages
+//! whose removal left no trace in the blocks. An index that is newer than the blocks is ignored,
+//! because the backup lacks the messages that replaced the removed ones.
 //!
 //! Invariant: file names in the backup are only compared, and never used as paths.
 
@@ -31,15 +31,17 @@ pub(super) struct LegacyRestore {
     /// The stream's original name, on which the checksums depend.
     name: Option<String>,
     index: Option<Index>,
-    /// The next sequence to look up in the index, and the first block that may contain it.
+    /// The position of the sweep: the next sequence to look up in the index, and the first block
+    /// that may contain it.
     sweep: Option<(Sequence, u32)>,
-    /// The current block. `number` is its number, and `read` the offset of its next record.
+    /// The current block. `block_number` is its number, and `read_offset` the offset of its next
+    /// record.
     block: Vec<u8>,
     number: u32,
     read: usize,
     /// The last assigned sequence, and its timestamp.
     last: (Sequence, u64),
-    /// The consumer whose progress may follow.
+    /// The consumer whose configuration was read last. Its progress file may follow.
     consumer: Option<(String, ConsumerConfig)>,
 }
 
@@ -95,6 +97,7 @@ impl LegacyRestore {
                 }
             }
             (["obs", name, "meta.inf"], _) => {
+                // The previous consumer, if any, had no progress file.
                 self.add_consumer(content, stream, &[])?;
                 let (config, _) = meta::read(&bytes).map_err(|why| refusal(name, &why))?;
                 self.consumer = Some(((*name).to_owned(), config));
@@ -158,7 +161,7 @@ impl LegacyRestore {
         Rest::More
     }
 
-    /// Applies one slice of the current block, or one step of the index sweep.
+    /// Applies a bounded number of records from the current block, or one step of the index sweep.
     pub(super) fn take_records(
         &mut self,
         content: &mut Content,

@@ -1,5 +1,5 @@
 //! Backup and restore through the API: a stream sends a backup to a client, or is created from one.
-//! *Off the hot path.*
+//! A *transfer* is a backup, a restore, or a fill session of a live migration. *Off the hot path.*
 //!
 //! | file | purpose |
 //! |---|---|
@@ -13,7 +13,7 @@
 //! - A backup contains the messages and consumers as of its request, and is sent once that state is
 //!   durable.
 //! - A stream that is being restored accepts and reveals nothing until it is complete. Its saved
-//!   configuration marks it as incomplete, and a server that finds the mark at startup deletes the
+//!   configuration marks it as incomplete. A server that finds the mark at startup deletes the
 //!   stream.
 
 mod fill;
@@ -59,8 +59,9 @@ impl Backups {
         self.held_bytes
     }
 
-    /// Charges the input that a transfer cannot process before its client sends more. A client can
-    /// leave that unfinished in any number of streams, so it needs a budget.
+    /// Charges the input that a transfer cannot process until its client sends more, against
+    /// `max_asset_memory`. A client could leave such input behind in any number of streams, so it
+    /// must be limited.
     fn hold(held_bytes: &mut u64, bytes: usize, stream: &mut Core) -> Result<(), ApiError> {
         let growth = (bytes as u64).saturating_sub(*held_bytes);
         if growth > stream.allowance {
@@ -84,7 +85,7 @@ fn lack_of_memory() -> ApiError {
     restore::failure("an unfinished record does not fit into max_asset_memory")
 }
 
-/// Starts, feeds and ends a stream's backups and its restore.
+/// A handle for starting and ending a stream's transfers, and for passing messages to them.
 #[derive(Debug)]
 pub struct Transfers<'a> {
     core: &'a mut Core,

@@ -1,8 +1,9 @@
 //! Restores a new stream from the chunks of a backup.
 //!
-//! Messages are applied to the log as on a follower, so no limit removes any before the end. A
-//! chunk is acknowledged once it has been parsed, provided that the disk keeps up. The final
-//! response waits until everything is durable.
+//! A backup is a sequence of *entries*: the stream's state, its consumers, and then its messages.
+//! Messages are applied to the log as on a follower, so the stream's limits remove none until the
+//! restore has finished. A chunk is acknowledged once it has been parsed, provided that the disk
+//! keeps up. The final response waits until everything is durable.
 
 use super::legacy::LegacyRestore;
 use super::timeout::TransferTimeout;
@@ -40,7 +41,7 @@ pub(super) struct Restore {
     /// Set if the backup comes from nats-server 2.14 or older.
     older: Option<Box<LegacyRestore>>,
     /// The reply subjects of the unacknowledged chunks. Once the final, empty chunk has arrived,
-    /// its reply subject is the last.
+    /// its reply subject is the last one in the list.
     owed: Vec<Vec<u8>>,
     has_last_chunk: bool,
     /// Since when the server has been waiting for the client. `Now::NEVER` while the client waits
@@ -61,11 +62,12 @@ enum Step {
     Failed(ApiError),
 }
 
-/// The result of one slice of a restore, which says what the stream must do next.
+/// The result of one slice (a bounded unit of work) of a restore, which says what the stream must
+/// do next.
 #[derive(Debug)]
 pub(in crate::stream) enum RestoreProgress {
     Slice(Rest),
-    /// The stream is complete. It must create its feeds at these positions, and start leading.
+    /// The stream is complete. It must resume its sources at these positions, and start leading.
     Whole(LearnedPositions),
     /// The stream is serving. It must send this response to the client.
     Concluded(Box<Show>),
@@ -229,6 +231,8 @@ impl Backups {
             Ok(rest)
         });
         match result {
+            // All input has been parsed, so acknowledge its chunks. The final chunk gets the final
+            // response instead.
             Ok(Rest::Idle) => {
                 let answered = own.owed.len() - usize::from(own.has_last_chunk);
                 for to in own.owed.drain(..answered) {
@@ -428,8 +432,8 @@ pub(super) fn refusal(consumer: &str, why: &dyn std::fmt::Display) -> ApiError {
     failure(format_args!("failed to add consumer {consumer:?}: {why}"))
 }
 
-/// Names and validates a consumer from another server, and fills in its defaults. `other_bytes` is
-/// additional memory to account for.
+/// Sets the name of a consumer from another server, validates its configuration, and fills in its
+/// defaults. `other_bytes` is additional memory to account for.
 pub(super) fn check_consumer(
     stream: &Core,
     name: &str,
@@ -477,6 +481,7 @@ pub(super) fn insufficient_storage(stream: &Core) -> ApiError {
 }
 
 impl Content {
+    /// Whether the next entry is the stream's state or a consumer, rather than a message.
     fn awaits_files(&self) -> bool {
         self.state
             .is_none_or(|state| self.consumers.len() < state.consumer_count)

@@ -1,5 +1,6 @@
-//! Sends a stream's backup in chunks. It reads only as far ahead as the client's acks allow, from a
-//! view of the log, so the backup is a point-in-time copy.
+//! Sends a stream's backup in chunks. It reads only as far ahead as the client's acks allow. It
+//! reads from a *view* of the log, which retains messages that are removed later, so the backup is
+//! a point-in-time copy.
 
 use super::timeout::TransferTimeout;
 use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers};
@@ -27,7 +28,8 @@ pub(super) struct OutgoingBackup {
     start: Time,
     /// The log position that must be durable before a chunk is sent.
     waits_for: Position,
-    /// The deadline for a subscriber to appear. `None` once sending has started.
+    /// The deadline for a subscriber to the deliver subject to appear. `None` once sending has
+    /// started.
     waits_until: Option<Now>,
     writer: Writer,
     /// The consumers not yet written, each with its progress record.
@@ -37,7 +39,8 @@ pub(super) struct OutgoingBackup {
     /// The last message that had to be read from disk.
     awaited: Option<Sequence>,
     chunk_bytes: usize,
-    /// The number of chunks that may be sent without an ack: currently, and at most.
+    /// The flow control window, in chunks: how many may be sent now without a further ack, and the
+    /// maximum.
     window: (usize, usize),
     sent: u64,
     /// The time of the latest progress.
@@ -171,7 +174,8 @@ impl Transfers<'_> {
                 .log
                 .meter
                 .count(price::LOOK_UP + progress.len() / price::COPIED);
-            // Later deltas must be based on this state.
+            // Encoding has reset the consumer's unsaved changes, so this state must be saved too.
+            // Later deltas are based on it.
             if !config.mem_storage || self.core.log.is_replicated() {
                 self.core.log.put_state(config.name.as_bytes(), &progress);
             }
@@ -268,7 +272,8 @@ impl Backups {
 }
 
 impl OutgoingBackup {
-    /// Does one slice of work. Returns `None` once everything is sent.
+    /// Does a bounded amount of work. Returns `None` once everything is sent. An error is the
+    /// status line for the client.
     fn run(
         &mut self,
         stream: &mut Core,
@@ -281,7 +286,8 @@ impl OutgoingBackup {
             if stream.log.durable() < self.waits_for {
                 return self.await_disk(now, LOOK_EVERY);
             }
-            // The response to the request must be sent first.
+            // Wait at least until `wake_at`, so that the response to the request is sent first.
+            // Then wait for a subscriber, up to the deadline.
             if self.wake > now || until > now && !clients.has_receiver(&self.to, b"") {
                 self.wake = if self.wake > now {
                     self.wake

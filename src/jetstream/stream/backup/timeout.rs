@@ -1,5 +1,5 @@
-//! Computes how long a transfer waits for its client. A stream only sees complete chunks, so a
-//! client on a slow link appears silent while a chunk is in transit.
+//! Computes how long a transfer (a backup or a restore) waits for its client. A stream only sees
+//! complete chunks, so a client on a slow link appears silent while a chunk is in transit.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ impl TransferTimeout {
         }
     }
 
-    /// Records that the client made progress after `pause`.
+    /// Records that the client made progress after being silent for `pause`.
     pub(super) fn note_pause(&mut self, pause: Duration) {
         self.longest_pause = self.longest_pause.max(Some(pause));
     }

@@ -1,11 +1,12 @@
-//! Consumer definitions, of which a cluster's catalog keeps a copy. *Control path.*
+//! Consumer definitions, of which a cluster's catalog (the replicated state of the meta group)
+//! keeps a copy. *Control path.*
 //!
 //! A memory stream loses its consumers in a restart. It therefore responds to a request that
 //! changes a consumer only once the catalog has the change, unless the catalog is unavailable. For
-//! deletions, every stream does so.
+//! a deletion, every stream waits in this way.
 //!
 //! Invariant: when a call that adds, updates or removes a consumer returns, the change is in the
-//! log and in the [`Watch`].
+//! log and in the [`DefinitionWatch`].
 
 use super::feeding::without_start;
 use crate::config::{Retention, Storage};
@@ -26,7 +27,8 @@ use trunkline_api::ledger::Cause;
 use trunkline_api::ledger::LostWork;
 use trunkline_log::{Doubt, Filter, SavedState};
 
-/// Tracks changes to lasting consumers, while the host is watching for them.
+/// Tracks changes to *lasting* consumers (those whose definitions the catalog keeps), while the
+/// stream's host (the part that runs it on its shard) is watching for such changes.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Watch {
     /// The changed consumers that were not yet reported to the host.
@@ -44,7 +46,7 @@ pub(in crate::stream) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Notifies the client that the stream has lost leadership.
+    /// Responds that the outcome is unknown, because the stream has lost leadership.
     pub(super) fn give_up(&self, core: &mut Core) {
         core.answer(
             &self.to,
@@ -235,8 +237,8 @@ impl Definitions<'_> {
         }
     }
 
-    /// Discards the offline consumer of this name, after a user created or deleted one. Returns
-    /// whether there was one.
+    /// Discards the offline consumer of this name, after a user has created or deleted a consumer
+    /// with that name. Returns whether there was one.
     fn forget_offline_consumer(&mut self, name: &str) -> bool {
         if !self.core.damage.offline_consumers.remove(name) {
             return false;
@@ -364,7 +366,8 @@ pub(super) fn awaits_catalog(stream: &Core, watch: Option<&Watch>, name: &str) -
     stream.role == Role::Leading && watch.is_some_and(|it| it.unconfirmed.contains(name))
 }
 
-/// Restores a consumer from its saved states. Returns `None` if an essential record is corrupt.
+/// Restores a consumer from its saved states. `doubts` lists the states that damage may have
+/// affected. Returns `None` if an essential record is corrupt.
 fn restore_consumer(
     stream: &mut Core,
     name: &str,
@@ -399,15 +402,15 @@ fn restore_consumer(
         stream.damage.offline_consumers.remove(name);
         stream.save(STREAM);
     }
-    // A release without ledgers leaves this state behind when it deletes a consumer. A new consumer
-    // of the same name then shows these losses. Their timestamps cannot rule that out, because the
-    // clock may have been set back.
+    // An earlier release that does not track lost work leaves this state behind when it deletes a
+    // consumer. A new consumer of the same name then shows the old one's losses. Timestamps cannot
+    // be used to detect that case, because the clock may have been set back.
     let lost = states.get(&lost_work_of(name)[..]);
     let lost = lost.and_then(|saved| LostWork::read(&saved.value));
     if let Some(lost) = lost {
         consumer.restore_lost_work(lost);
     }
-    // The limits may remove messages before the consumer's first turn.
+    // The limits may remove messages before the consumer first runs, so set its context now.
     consumer.terms = stream.consumer_context();
 
     stream.consumers.insert(consumer, own.created);

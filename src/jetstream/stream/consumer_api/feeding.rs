@@ -1,5 +1,5 @@
-//! Consumers that feed a mirror or source, whether that runs on Trunkline or on nats-server.
-//! *Control path.*
+//! Consumers that serve a *feed*: another stream's mirror or source, which may run on Trunkline or
+//! on nats-server. *Control path.*
 
 use super::ConsumerRequests;
 use crate::config::Retention;
@@ -11,15 +11,17 @@ use crate::stream::saved::Created;
 use crate::stream::sourcing::{IDENTITY, Mark, SOURCE_PREFIX, identity_of};
 use trunkline_protocols::protocol::headers;
 
-/// Returns the stream identity that a request expects. An empty value only asks for the identity.
+/// Returns the stream identity that a request expects. The identity is derived from the stream's
+/// creation time. An empty value expects none, and only asks the stream to report it.
 pub(super) fn expected_identity<'a>(request: &Request<'a>) -> Option<&'a [u8]> {
     let mut all = headers::iter(request.headers);
     all.find_map(|(name, value)| (name == IDENTITY.as_bytes()).then_some(value))
 }
 
 /// Removes the start sequence from the definition of a source's consumer, for a stream that
-/// restarts empty. Returns `None` if the definition is unchanged. A mirror's always is, because a
-/// mirror cannot store earlier sequences, and must not acknowledge them.
+/// restarts empty. Returns `None` if the definition is unchanged. The definition of a mirror's
+/// consumer is never changed, because a mirror cannot store earlier sequences, and must not
+/// acknowledge them.
 pub(super) fn without_start(name: &str, definition: &[u8]) -> Option<Vec<u8>> {
     if !name.starts_with(SOURCE_PREFIX) {
         return None;

@@ -22,12 +22,13 @@ pub use definitions::Definitions;
 pub(super) use definitions::Watch;
 pub(super) use requests::ConsumerRequests;
 
-/// The response to a consumer request, which may have to wait.
+/// The remaining work for a consumer request whose response may have to wait.
 #[derive(Debug)]
 pub(super) enum ConsumerJob {
     Show(Box<ConsumerInfoJob>),
     List(Box<ListConsumers>),
     Reset(Box<ResetConsumer>),
+    /// A finished response that waits until the cluster's catalog has the change.
     Confirm(Box<Confirmation>),
 }
 

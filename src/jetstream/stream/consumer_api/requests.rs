@@ -24,8 +24,8 @@ use std::fmt::Debug;
 const NAMES_PAGE_SIZE: usize = 1024;
 /// Maximum number of consumers in one response.
 const CONSUMERS_PAGE_SIZE: usize = 256;
-/// Maximum number of waiting pull requests whose interest one list request checks. The rest are
-/// reported unchecked.
+/// Maximum number of waiting pull requests whose interest one list request checks. Any further ones
+/// are counted as waiting, even if their clients have left.
 const REQUESTS_CHECKED_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 255;
 
@@ -85,6 +85,7 @@ impl<'a> ConsumerRequests<'a> {
                     .with_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
                 api::answer(answer, Ok(Success::default()))
             }
+            // The only remaining kind is a consumer reset.
             _ => return self.reset_consumer(request),
         };
         let confirmation = Confirmation::new(request.call.consumer, request.reply, payload);
@@ -178,7 +179,7 @@ impl<'a> ConsumerRequests<'a> {
             .get(&config.name)
             .map(|old| old.config().clone());
         if let Some(existing) = &existing {
-            // Only a pause request changes the pause.
+            // Keep the existing `pause_until`, because only a pause request may change it.
             config.pause_until = existing.pause_until;
             if wanted.action == Action::Create {
                 OF_CONSUMERS.inherit(&existing.metadata, &mut config.metadata);
@@ -197,7 +198,8 @@ impl<'a> ConsumerRequests<'a> {
             && !has_threshold
             && self.core.cluster.is_none()
         {
-            // A standalone nats-server compares the configurations before it fills in this default.
+            // A standalone nats-server compares the configurations before it fills in the default
+            // inactive threshold, so it never finds them equal here.
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
         let warning = match &existing {
@@ -261,8 +263,8 @@ impl<'a> ConsumerRequests<'a> {
             .consumers
             .get(&old.name)
             .map(|own| own.counts(self.core.time));
-        // A feed unsubscribes before it repeats its request, but that may not have propagated here
-        // yet.
+        // A mirror or source unsubscribes before it repeats its request, but the unsubscription may
+        // not have propagated here yet.
         let is_heard = counts.is_some_and(|counts| counts.is_bound) && !old.sourcing;
         config::update(old, &new, is_heard)?;
         if self.core.config.retention == Retention::WorkQueue {
@@ -310,7 +312,7 @@ impl<'a> ConsumerRequests<'a> {
             .filter(|it| it.is_tier);
         let of_account = tier.as_ref().unwrap_or(account).max_consumers;
         let of_stream = match stream.max_consumers {
-            // A channel is limited by `max_subs` instead.
+            // A NATS Streaming channel is limited by `max_subs` instead.
             ..=0 if of_account <= 0 && channel_of(stream).is_none() => {
                 self.core.server.limits.default_max_consumers
             }

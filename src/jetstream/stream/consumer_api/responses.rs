@@ -1,5 +1,5 @@
-//! Responses that contain consumer info. They wait until the remaining messages are counted, which
-//! may need reads. *Control path.*
+//! Responses that contain consumer info. Each waits until its consumer has counted its remaining
+//! messages, which may need disk reads. *Control path.*
 
 use super::Watch;
 use super::definitions::awaits_catalog;
@@ -24,7 +24,6 @@ pub(in crate::stream) struct ConsumerInfoJob {
     name: String,
     change: Change,
     to: Box<[u8]>,
-    /// The response type.
     answer: &'static str,
     /// Whether the requester is a source, which needs to know which incarnation of the stream
     /// responds.
@@ -65,7 +64,8 @@ impl ConsumerInfoJob {
     pub(super) fn run(&self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
         let is_queue = stream.config.retention == Retention::WorkQueue;
         if self.change == Change::Created && is_queue && stream.has_change_in_progress() {
-            // The new consumer must not deliver messages that a previous one acknowledged.
+            // The new consumer must not deliver messages that a previous consumer acknowledged, so
+            // wait until their removal has finished.
             return if stream.can_continue_change() {
                 Rest::More
             } else {
@@ -179,7 +179,7 @@ impl ResetConsumer {
         });
         stream.with_consumer(name, time, |consumer, log, outputs| {
             consumer.reset(next, time);
-            // The response must wait for this record.
+            // Write the progress now, so that the response waits until it is durable.
             consumer.note(log, outputs);
         });
         stream.interest_ended(filter, Cause::Abandoned);
@@ -198,7 +198,6 @@ pub(in crate::stream) struct ListConsumers {
     /// The number of consumers in `names` that have finished counting.
     prepared: usize,
     to: Box<[u8]>,
-    /// The response type.
     answer: &'static str,
 }
 

@@ -1,10 +1,9 @@
 //! Notifies consumers of a batch of new messages. *Hot path.*
 //!
 //! Unfiltered consumers are notified once for the whole batch. Filtered ones are looked up whenever
-//! the subject changes, and notified once for each run of repetitions.
+//! the subject changes. Consecutive messages that repeat a subject share a single notification.
 //!
-//! With a lookup for each repetition, two filtered consumers of a busy stream use 13 % more CPU
-//! time.
+//! With a lookup for each message, two filtered consumers of a busy stream use 13 % more CPU time.
 
 use super::Consumers;
 use trunkline_base::budget::Meter;
@@ -20,7 +19,8 @@ pub(in crate::stream) struct Arrivals<'a, 'm> {
     first: Sequence,
     has_filters: bool,
     has_unfiltered: bool,
-    /// The latest subject, whether any filter matches it, and how many times it has been repeated.
+    /// The subject of the latest message. `is_matched` says whether any filter matches it, and
+    /// `repeats` counts its repetitions that consumers have not been notified of.
     subject: &'m [u8],
     is_matched: bool,
     repeats: u64,
@@ -42,7 +42,7 @@ impl Consumers {
     }
 
     /// Notifies the consumers whose filters match `subject` of `count` messages starting at
-    /// `first`. Returns whether there are any.
+    /// `first`. Returns whether any filter matched.
     fn notify_filtered(
         &mut self,
         subject: &[u8],

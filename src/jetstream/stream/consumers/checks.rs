@@ -28,7 +28,8 @@ impl Consumers {
             let config = consumer.config();
             let exceeds = (threshold > Nanos::ZERO && config.inactive_threshold > threshold)
                 || (pending > 0 && config.max_ack_pending > pending);
-            // The user did not create the consumer of a mirror or source, and cannot change it.
+            // The user did not create the consumer of a mirror or source, and cannot change it, so
+            // it is exempt.
             exceeds && config.is_worker()
         };
         let beyond: Vec<&str> = self.iter().filter(is_beyond).map(Consumer::name).collect();

@@ -28,7 +28,8 @@ struct Wildcards {
 }
 
 impl Filters {
-    /// Adds a consumer. None of its patterns may cover another.
+    /// Adds a consumer. None of its patterns may cover another, or the consumer would be visited
+    /// twice.
     pub(super) fn insert(&mut self, reader: u32, filter: &Filter) {
         if filter.is_all() {
             self.of_all.push(reader);
@@ -68,8 +69,8 @@ impl Filters {
         }
     }
 
-    /// Returns the memory left over from removed filters, which stays allocated while others
-    /// remain.
+    /// Returns the memory left over from removed filters, which stays allocated while other
+    /// wildcard filters remain.
     pub(super) fn unused_bytes(&self) -> usize {
         self.wildcards
             .as_ref()
@@ -124,7 +125,7 @@ fn visit_all(readers: &[u32], meter: &Meter, visit: impl FnMut(u32)) {
     readers.iter().copied().for_each(visit);
 }
 
-/// The cost of notifying one consumer of a message.
+/// The cost of notifying one consumer of a message, in steps of the shard's work budget.
 const VISIT_STEPS: usize = 2;
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! The consumers of a stream: which are notified of its messages, and which still need them. *Hot
 //! path.*
 //!
-//! [`Consumers`] owns them, schedules their turns and queues their outputs. It reads the log and
+//! [`Consumers`] owns them, schedules them to run, and queues their outputs. It reads the log and
 //! writes their progress to it, but never removes a message. The stream's core does that.
 //!
 //! Invariants
 //! - Only consumers with work to do are run.
 //! - An ack wait does not expire while its delivery is waiting for the log.
-//! - A message that is only kept for consumers is removed once the last of them has released it.
+//! - A message that is only kept for consumers is removed once the last of them has *released* it,
+//!   which means that the consumer no longer needs it.
 
 mod arrivals;
 mod checks;
@@ -51,8 +52,8 @@ pub struct Consumers {
     wakes: BTreeSet<(Now, u32)>,
     /// Push consumers without a subscriber.
     unheard: Unheard,
-    /// The deliver subjects that were added to or removed from `unheard`, until the host collects
-    /// them.
+    /// The hashes of the deliver subjects that were added to or removed from `awaiting_subscriber`,
+    /// until `poll_awaited_subject` reports them.
     untold: Vec<u64>,
     /// The consumers that may have delivered messages which no longer match their filters.
     refiltered: BTreeSet<u32>,
@@ -61,10 +62,10 @@ pub struct Consumers {
     /// Whether any consumer is waiting to deliver a message that is not durable yet.
     wants_durable: bool,
     /// Whether the server is stopping. The subscriptions of closed clients may still be in the
-    /// index.
+    /// shard's subscription index.
     pub(super) is_stopped: bool,
-    /// In a replicated log, the position of the record of the latest deliveries that were sent
-    /// without waiting for it.
+    /// In a replicated log, some deliveries are sent without waiting for their progress record to
+    /// commit. This is the position of the latest such record.
     deliveries_noted_at: Position,
     /// The queued outputs for clients.
     pub(super) outputs: Outputs,
@@ -95,8 +96,8 @@ struct Entry {
     /// been answered, because it must not deliver before then.
     is_ready: bool,
     wake: Now,
-    /// The consumer's outputs are held behind its deliveries until the log is durable up to this
-    /// position.
+    /// While the consumer has deliveries that wait for the log, its later outputs are held too,
+    /// until the log is durable up to this position.
     held_until: Position,
     /// When to next renew the ack waits of held deliveries, or never if there are none.
     renew_at: Now,
@@ -104,7 +105,7 @@ struct Entry {
     counted: usize,
 }
 
-/// The number of consumers freed in one slice.
+/// The number of consumers freed in one call to `free_step`.
 const FREED_AT_ONCE: usize = 64;
 
 impl Consumers {
@@ -223,7 +224,7 @@ impl Consumers {
         self.bytes = self.bytes - before + entry.counted;
     }
 
-    /// Does one slice of [`Consumer::prepare`], if the consumer exists.
+    /// Does one slice (a bounded unit of work) of [`Consumer::prepare`], if the consumer exists.
     pub(super) fn prepare(&mut self, name: &str, log: &Log) -> Rest {
         let Some(key) = self.names.get(name).copied() else {
             return Rest::Idle;
@@ -241,8 +242,8 @@ impl Consumers {
         }
     }
 
-    /// Invalidates the cached grant checks, because users' grants may have changed. Returns whether
-    /// a stopped consumer needs a turn.
+    /// Invalidates the cached checks of the consumers' owners, because users' grants (permissions)
+    /// may have changed. Returns whether any consumer that a failed check had stopped must now run.
     pub(super) fn forget_owner_verdicts(&mut self) -> bool {
         let mut has_stopped = false;
         for key in self.names.values() {

@@ -41,17 +41,18 @@ pub(in crate::stream) struct Outputs {
     /// Whether `ready` has contained a delivery since it was last empty.
     has_deliveries: bool,
     /// Whether a delivery had to be read again because the cache evicted it. Consumers then pause
-    /// until all deliveries are sent. Otherwise they would count further deliveries that merely
-    /// queue up here.
+    /// until all deliveries are sent. Otherwise they would count further messages as delivered
+    /// while those are only queued here.
     is_behind: bool,
-    /// The messages that are released once their deliveries are sent.
+    /// The messages of consumers without acks, which the stream may remove once their deliveries
+    /// are sent.
     pub(super) leaving: SequenceSet,
     buffers: Buffers,
 }
 
 impl Outputs {
-    /// Queues an output. `held_until` belongs to the consumer: its deliveries have left `held` once
-    /// the log is durable up to that position.
+    /// Queues an output. `held_until` is the consumer's own marker, which this updates. Once the
+    /// log is durable up to that position, none of the consumer's deliveries remain in `held`.
     #[inline]
     pub(super) fn push(&mut self, new: FromConsumer, held_until: &mut Position, log: &Log) {
         if let Action::Deliver(delivery) = &new.output.action {
@@ -62,8 +63,8 @@ impl Outputs {
                 }
             }
         }
-        // A consumer must not overtake its own delivery that waits for a commit. Other consumers
-        // may.
+        // A consumer's output must not overtake one of its own deliveries that is waiting for a
+        // commit. The outputs of other consumers may.
         let is_early = new.output.waits_for > log.durable();
         if is_early && matches!(new.output.action, Action::Deliver(_)) || self.holds(*held_until) {
             self.holds_deliveries = true;
@@ -106,7 +107,8 @@ impl Outputs {
         ready.into_iter().chain(held)
     }
 
-    /// Removes the ack confirmations that are not durable yet, and passes their subjects to `take`.
+    /// Removes the ack confirmations that are not durable yet, and passes their subjects to
+    /// `on_removed`.
     pub(in crate::stream) fn take_out_confirmations(
         &mut self,
         durable: Position,
@@ -207,8 +209,8 @@ impl Outputs {
         None
     }
 
-    /// Once all deliveries are sent, returns the messages that no ack will release, and whether the
-    /// consumers were paused for this.
+    /// Once all deliveries are sent, takes `release_after_send` and `is_behind`. Returns `None`
+    /// before then.
     pub(in crate::stream) fn catch_up(&mut self) -> Option<(SequenceSet, bool)> {
         (self.ready.is_empty() && !self.holds_deliveries).then(|| {
             let leaving = std::mem::take(&mut self.leaving);

@@ -11,7 +11,8 @@ pub(in crate::stream) struct Release {
     pub(in crate::stream) filter: Filter,
     pub(in crate::stream) next: Sequence,
     pub(in crate::stream) last: Sequence,
-    /// Whether a [worker](ConsumerConfig::is_worker) released the messages. In a work queue that is
+    /// Whether the messages were released by a [worker](ConsumerConfig::serves_clients): a consumer
+    /// that serves clients, rather than a mirror or source. In a work queue, such a release is
     /// final, even if another worker takes over their subject before they are removed.
     pub(in crate::stream) is_of_worker: bool,
     pub(in crate::stream) cause: Cause,

@@ -15,21 +15,22 @@ use trunkline_base::budget::{Meter, price};
 use trunkline_base::subject::covers;
 use trunkline_log::{Filter, Found, Leading, Log, Lookup, Sequence};
 
-/// A message that is older than this when it is displaced was waiting for its consumers, not for
-/// the disk.
+/// Maximum age at which a message is still copied for consumers when a newer one displaces it. An
+/// older message was waiting for its consumers, not for the disk.
 const RECENT_NANOS: u64 = 5_000_000_000;
 
-/// Maximum number of consumers to query for claims, per message in the range.
+/// Maximum number of consumers to ask which messages they still need (their claims), per message in
+/// the range.
 const CONSUMERS_PER_MESSAGE_MAX: usize = 2;
 
-/// Whether consumers that keep up get a copy of a removed message with the timestamp `stored`.
+/// Whether consumers that keep up get a copy of a removed message with the timestamp `stored_at`.
 fn is_copied(why: Why, stored: u64, time: Moment) -> bool {
     why.is_displacement() && stored >= time.wall.saturating_sub(RECENT_NANOS)
 }
 
 impl Consumers {
     /// Loads a message's subject into the buffer, if any filter needs it. Returns whether the
-    /// message exists. It must be indexed.
+    /// message exists. Its index entry must be in memory.
     #[inline]
     fn find_subject(&mut self, log: &Log, sequence: Sequence) -> bool {
         let subject = log.subject_of(sequence);
@@ -39,8 +40,8 @@ impl Consumers {
         subject.is_some()
     }
 
-    /// Notifies consumers that a message, if it exists, is about to be removed. It must be indexed.
-    /// If a newer message displaces it, the consumers that keep up get a copy.
+    /// Notifies consumers that a message, if it exists, is about to be removed. Its index entry
+    /// must be in memory. If a newer message displaces it, the consumers that keep up get a copy.
     pub(in crate::stream) fn before_removal(
         &mut self,
         log: &mut Log,
@@ -73,7 +74,8 @@ impl Consumers {
             self.copy_for(&keeping_up, log, sequence);
         }
         if is_in_flight {
-            // Its key stays busy until a client responds, so the delivery must still be sent.
+            // With per-key ordering, the message's key stays busy until a client responds, so the
+            // delivery must still be sent.
             self.outputs.keep_copy(sequence, log);
         }
         if self.refiltered.is_empty() {
@@ -91,8 +93,8 @@ impl Consumers {
 
     fn copy_for(&mut self, keys: &[u32], log: &mut Log, sequence: Sequence) {
         let position = log.position_of(sequence);
-        // A message that was evicted from the cache has been durable long enough for these
-        // consumers.
+        // Make no copy of a message that was evicted from the cache. It has been durable for long
+        // enough that these consumers could have delivered it.
         if let Lookup::Ready(message) = log.get_again(sequence) {
             let copy = Arc::new(MessageCopy::of(&message, position));
             for key in keys {
@@ -155,13 +157,14 @@ impl Consumers {
         is_dropped
     }
 
-    /// Notifies consumers that the log has dropped all its messages, which `all` describes.
+    /// Notifies consumers that the log has dropped all its messages, which `dropped_range`
+    /// describes.
     pub(in crate::stream) fn dropped_all(&mut self, all: &Leading, why: Why, time: Moment) {
         self.dropped(all, why, time, |_, _| u64::MAX);
     }
 
-    /// `matching` returns how many of the messages match a filter. It may overestimate if no
-    /// message is left.
+    /// Notifies all consumers that the messages of `oldest` were dropped. `matching` returns how
+    /// many of them match a consumer's filter. It may overestimate if no message is left.
     fn dropped(
         &mut self,
         oldest: &Leading,
@@ -179,8 +182,9 @@ impl Consumers {
         }
     }
 
-    /// Whether any consumer has yet to deliver a message, or awaits its ack. The message must be
-    /// indexed. If `is_done`, its work is finished, and workers do not count.
+    /// Whether any consumer has yet to deliver a message, or awaits its ack. The message's index
+    /// entry must be in memory. If `is_work_done`, the message has been processed, so consumers
+    /// that serve clients do not count.
     pub(in crate::stream) fn need(&mut self, log: &Log, sequence: Sequence, is_done: bool) -> bool {
         self.find_subject(log, sequence);
         let mut is_needed = self.outputs.leaving.contains(sequence);
@@ -193,7 +197,7 @@ impl Consumers {
     }
 
     /// Collects the consumers' claims on the first messages of a range. With many consumers per
-    /// message, it marks all as unsure instead, because the filter index finds the relevant
+    /// message, it marks all as unknown instead, because the filter index finds the relevant
     /// consumers faster.
     pub(in crate::stream) fn claims(
         &self,
@@ -229,7 +233,7 @@ impl Consumers {
     }
 
     /// Advances the affected consumers after a purge or rollup removed the messages matching
-    /// `purged` before `end`.
+    /// `purge_filter` before `end`.
     pub(in crate::stream) fn purged(
         &mut self,
         log: &Log,

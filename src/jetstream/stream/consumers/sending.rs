@@ -1,5 +1,5 @@
-//! Turns the outputs of consumers into messages. A delivery reads its range of the log as it is
-//! sent. *Hot path.*
+//! Turns the outputs of consumers into messages. A delivery holds only sequences, and its messages
+//! are read from the log as they are sent. *Hot path.*
 
 use crate::consumer::{AckTemplate, Action, Delivery, ReplySubject};
 use crate::stream::{Outgoing, Outlet};
@@ -41,7 +41,7 @@ pub(super) struct Sender<'a> {
 }
 
 impl Buffers {
-    /// Prepares to send a delivery whose first `done` messages were already sent.
+    /// Prepares to send a delivery whose first `sent_count` messages were already sent.
     #[inline]
     pub(super) fn sender<'a>(
         &'a mut self,
@@ -121,7 +121,8 @@ impl Sender<'_> {
         match log.get_again(sequence) {
             Lookup::Ready(message) => return self.send_stored(&message, outlet),
             Lookup::Reading => return Err(Halt::Reading),
-            // The consumer was already notified of the removal.
+            // The message no longer exists, so skip it. The consumer was already notified of the
+            // removal.
             Lookup::Gone | Lookup::Damaged => self.done += 1,
         }
         Ok(())

@@ -18,7 +18,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_log::{Filter, Log};
 
-/// Maximum number of consumers run in one slice.
+/// Maximum number of consumers run in one slice (a bounded unit of work).
 const CONSUMERS_PER_SLICE: usize = 8;
 
 /// How often a push consumer checks that it still has a subscriber. One with a shorter inactive
@@ -43,7 +43,7 @@ impl From<consumer::Rest> for Rest {
 }
 
 impl Consumers {
-    /// Calls `tell` with a consumer, and then schedules that consumer. Returns whether it exists.
+    /// Calls `call` with a consumer, and then schedules that consumer. Returns whether it exists.
     #[inline]
     pub(in crate::stream) fn tell(
         &mut self,
@@ -133,8 +133,8 @@ impl Consumers {
         let entry = &mut *self.entries[key];
         let consumer = &mut entry.consumer;
         let rest = consumer.run(time, log, interest, &mut self.said);
-        // Deliveries are charged when they are sent. Charging them here would let publishers outrun
-        // them.
+        // Charge the work budget only for a run without deliveries. Deliveries are charged when
+        // they are sent, and charging them here too would let publishers outrun consumers.
         let is_delivery = |output: &Output| matches!(output.action, Action::Deliver(_));
         let has_delivered = self.said.iter().any(is_delivery);
         if rest == consumer::Rest::More && !has_delivered {
@@ -153,8 +153,8 @@ impl Consumers {
                 .iter_mut()
                 .for_each(|output| output.waits_for = log.end());
         } else if must_note {
-            // The delivery is sent concurrently with its record. If it waited, a failover or a
-            // limit could lose it.
+            // Without acks, the delivery is sent while its record is still being committed. If the
+            // delivery waited, a failover or a limit could lose the message.
             self.deliveries_noted_at = log.end();
         }
         let may_be_held = must_note || has_delivered && self.outputs.holds(entry.held_until);
@@ -253,6 +253,8 @@ impl Consumers {
         }
     }
 
+    /// Returns the next subject hash whose waiters have changed, and whether any consumer still
+    /// waits for it.
     #[inline]
     pub(in crate::stream) fn next_unheard(&mut self) -> Option<(u64, bool)> {
         let subject = self.untold.pop()?;

@@ -1,5 +1,5 @@
-//! Collects the clients that are waiting for a leader's consumers, for when it loses leadership.
-//! *Control path.*
+//! Collects the clients that are waiting for a stream's consumers, so that they can be notified if
+//! the stream loses leadership. *Control path.*
 
 use super::Consumers;
 use crate::answers::{Answers, Topic};

@@ -1,8 +1,9 @@
 //! Removals that are part of another change: a publish, an ack, or the deletion of a consumer. *Hot
 //! path.*
 //!
-//! Such a removal is in the same commit batch as its change. The exception is a removal that needs
-//! an unreadable index. It is saved instead, and resumed by the next leader or after a restart.
+//! Each such removal is an *atomic job*: it is written in the same commit batch (group commit) as
+//! its change. The exception is a removal that needs an index which cannot be read. That job is
+//! saved in the log instead, and resumed by the next leader or after a restart.
 
 use super::{Core, Purge};
 use crate::config::Retention;
@@ -33,7 +34,8 @@ pub(in crate::stream) struct AtomicJobs {
     queue: VecDeque<AtomicJob>,
     /// Whether any job has had to wait for a read since the queue was last empty.
     awaits_read: bool,
-    /// Whether the log has [`work::REMOVALS`]. `has_unsaved` says whether a job is missing from it.
+    /// Whether the log has the saved state [`work::REMOVALS`]. `has_unsaved` says whether a queued
+    /// job is missing from that state.
     is_saved: bool,
     has_unsaved: bool,
 }
@@ -51,11 +53,12 @@ struct SavedJob {
     cause: Cause,
 }
 
-/// Maximum number of atomic jobs per slice. Most remove a single message.
+/// Maximum number of atomic jobs per slice (bounded unit of work). Most remove a single message.
 const ATOMIC_JOBS_PER_SLICE: usize = 256;
 
 /// A request is rejected if its size, multiplied by the number of waiting jobs, reaches this limit.
-/// Each is charged [`JOB_BYTES`] on top of its own size, which allows 8,192 small ones.
+/// The request's size includes [`JOB_OVERHEAD_BYTES`], so about 8,192 jobs may wait for small
+/// requests.
 const JOBS_BYTES_MAX: usize = crate::admission::STREAM_QUEUE_BYTES;
 const JOB_BYTES: usize = 1024;
 
@@ -164,8 +167,8 @@ impl Core {
         }
     }
 
-    /// Whether so many jobs are waiting that a request of this size must be rejected. `other_jobs`
-    /// counts the jobs outside the core.
+    /// Whether a request of this size must be rejected because too many jobs are waiting.
+    /// `other_jobs` counts the jobs outside the core.
     pub(in crate::stream) fn is_too_busy_for(
         &self,
         other_jobs: usize,
@@ -202,8 +205,8 @@ impl Core {
         !self.atomic.is_empty() && !is_stuck()
     }
 
-    /// Saves the jobs that a commit batch is about to overtake, and deletes the saved state once
-    /// they are done.
+    /// Saves the stuck jobs, which the next commit batch will not wait for, and deletes the saved
+    /// state once they are done.
     #[inline]
     pub(in crate::stream) fn save_stuck_removals(&mut self) {
         if self.atomic.is_saved || !self.atomic.is_empty() {

@@ -21,10 +21,11 @@ pub(in crate::stream) struct Ceiling {
     pub(in crate::stream) bytes: u64,
 }
 
-/// A batch changes the number of messages by less than this.
+/// A batch changes the stream's message count by less than this.
 const BATCH_MARGIN: u64 = 1024;
 
-/// Maximum number of ranges removed after a batch. Together they cost half a slice.
+/// Maximum number of ranges removed after a batch. Together they cost half a slice (the bounded
+/// amount of work that a stream does at a time).
 const RANGES_MAX: usize = 8;
 
 impl Core {
@@ -43,8 +44,8 @@ impl Core {
             };
         };
         let messages = self.state().messages;
-        // The excess must not make a consumer appear too far behind to get copies of displaced
-        // messages.
+        // The excess must not push a consumer's backlog over `MAX_BACKLOG`, beyond which it gets no
+        // copies of displaced messages.
         let is_critical =
             !self.consumers.is_empty() && messages.abs_diff(KEEPING_UP_LEFT_MAX) < BATCH_MARGIN;
         let removals = if is_critical {
@@ -52,16 +53,16 @@ impl Core {
         } else {
             self.removals_per_slice() as u64
         };
-        // A message counts as more than 16 bytes, so removing the excess takes at most half a
-        // slice.
+        // Allow an eighth of a slice's removals by count. By size, allow 8 bytes per removal: a
+        // message counts as more than 16 bytes, so removing that excess takes at most half a slice.
         Ceiling {
             added: (messages_max.saturating_add(removals / 8)).saturating_sub(messages),
             bytes: bytes_max.saturating_add(removals * 8),
         }
     }
 
-    /// Removes the messages displaced by a batch that ends at `newest` in ranges, as long as no
-    /// consumer has a claim on them. The stream must have no per-subject limit.
+    /// Removes, range by range, the messages displaced by a batch that ends at `newest`. Stops at
+    /// the first message that a consumer still needs. The stream must have no per-subject limit.
     #[inline]
     pub(super) fn displace_ranges(&mut self, newest: Sequence) {
         for _ in 0..RANGES_MAX {
@@ -77,14 +78,15 @@ impl Core {
     }
 
     /// Returns the first range of messages before `newest` that `max_msgs` and `max_bytes`
-    /// displace. Also returns `None` if these are about as few as a single message displaces, or
-    /// must be removed one by one.
+    /// displace. Returns `None` if there are none, if the excess is no larger than a single message
+    /// would cause, or if the messages must be removed one by one.
     #[inline]
     fn oldest_excess(&self, newest: Sequence) -> Option<(Sequence, Sequence, Cause)> {
         let (messages_max, bytes_max) = self.limits().totals()?;
         let state = self.state();
         let mut messages = state.messages;
         let mut bytes = state.bytes;
+        // Small means at most one message, and at most twice the average message size.
         let are_few = messages.saturating_sub(messages_max) <= 1
             && bytes.saturating_sub(bytes_max) <= 2 * bytes / messages.max(1);
         if are_few || self.atomic.has_displacement() || self.log.needs_single_removals() {

@@ -11,7 +11,7 @@ use crate::stream::saved::listed_consumers;
 use trunkline_log::Log;
 
 impl Core {
-    /// Calls `tell` with a consumer, to pass it a request, an ack or a change of interest. Returns
+    /// Calls `call` with a consumer, to pass it a request, an ack or a change of interest. Returns
     /// whether the consumer exists.
     #[inline]
     pub(in crate::stream) fn with_consumer(
@@ -69,7 +69,7 @@ impl Core {
     }
 
     /// Returns the replica count that determines a consumer's tier. If the account has no tier for
-    /// the consumer's own count, the stream's applies.
+    /// the consumer's own count, the stream's replica count applies.
     pub(in crate::stream) fn tier_of(&self, consumer: &ConsumerConfig) -> i64 {
         let own = match consumer.num_replicas {
             0 if !consumer.is_durable() && self.config.retention == Retention::Limits => 1,
@@ -113,7 +113,8 @@ impl Core {
         self.consumer_info_at(name, self.time)
     }
 
-    /// Like [`Core::consumer_info`], for use outside the stream's own turns.
+    /// Like [`Core::consumer_info`], but at an explicit `time`, because `self.time` is only current
+    /// while the stream runs.
     pub(in crate::stream) fn consumer_info_at(
         &self,
         name: &str,

@@ -8,16 +8,17 @@ use trunkline_log::Storage;
 /// Maximum size of a stream's messages that wait for the disk.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
 
-/// The same limit for paced publishers, which are paused long before they reach it. A large crowd
-/// can still get this far, because no client can be paused before its first message has arrived.
+/// The same limit for paced publishers (those that the stream slows down by pausing reads from
+/// them). They are paused long before they reach it. Many publishers together can still reach it,
+/// because no client can be paused before its first message has arrived.
 const PACED_WAITING_BYTES_MAX: u64 = 256 << 20;
 
 /// A stream may always queue this much, so that a flood in other streams cannot block a quiet one.
 const WAITING_BYTES_MIN: u64 = 64 << 10;
 
 /// The factor by which paced publishers of replicated streams may exceed the server-wide limit on
-/// queued bytes. The publishers of all servers converge here, and those on other servers are paused
-/// slightly later.
+/// queued bytes. The stream's leader receives publishes from all servers, and publishers on other
+/// servers are paused slightly later.
 const REPLICATED_EXCESS: u64 = 3;
 
 #[inline]
@@ -56,7 +57,7 @@ impl Core {
     }
 
     /// Returns the limit on the queued bytes of all streams, as it applies to a publisher to this
-    /// one.
+    /// stream.
     #[inline]
     fn waiting_max_of_all(&self, is_paced: bool) -> u64 {
         let max = self.server.capacity.disk.waiting_max();

@@ -15,10 +15,12 @@ impl Core {
             .unwrap_or(self.server.limits.durability)
     }
 
+    /// Decides whether the log may acknowledge messages that are written but not yet synced.
     pub(super) fn review_durability(&mut self) {
-        // Some streams cannot afford to lose acknowledged messages: an origin may remove what a
-        // stream has confirmed, a mirror cannot skip sequences, and the protocols of services make
-        // their own guarantees.
+        // Some streams cannot afford to lose acknowledged messages. The origin of a mirror or
+        // source (the stream that it copies) may remove messages once they are confirmed. A mirror
+        // cannot skip sequences. Services, such as the MQTT session store, make their own
+        // guarantees to clients.
         let can_lose = !self.config.has_origins() && !self.has_service;
         let is_early = self.wanted_durability() == Durability::Written
             && can_lose

@@ -1,8 +1,10 @@
-//! Produces the events of a stream's history. *Control path.*
+//! Produces the events of a stream's history, which records who changed the stream and what was
+//! removed. A message is unfinished if a consumer has yet to deliver it or get its ack. *Control
+//! path.*
 //!
 //! An event passes through two queues. In `uncounted`, it waits for the removals that it caused and
-//! for the consumers to recount their backlogs. In `uncommitted`, it waits for the log, so that the
-//! history never shows a change that a crash or a failover has undone.
+//! for the consumers to recount their backlogs. In `uncommitted`, it waits for the log to commit
+//! its change, so that the history never shows a change that a crash or a failover has undone.
 
 use super::Core;
 use crate::config::Retention;
@@ -21,7 +23,8 @@ const UNCOMMITTED_MAX: usize = 1024;
 pub(in crate::stream) struct PendingEvents {
     /// The client whose request is being handled.
     pub(in crate::stream) requester: Option<Box<Actor>>,
-    /// While an update is applied: whether it changed the retention, and the ledger's count before.
+    /// Set while a configuration update is applied. Holds whether the update changed the retention
+    /// policy, and the value of `removed_by_config` before the update.
     trim: Option<(bool, u64)>,
     uncounted: VecDeque<Removal>,
     uncommitted: VecDeque<(Position, Event)>,
@@ -33,8 +36,8 @@ pub(in crate::stream) struct Removal {
     event: Event,
     cause: Cause,
     removed_before: u64,
-    /// The same count for each durable consumer, if their backlogs decide what is unfinished.
-    /// `None` if every message is unfinished.
+    /// The name of each durable consumer, and its own count of messages removed for `cause`. `None`
+    /// if all removed messages count as unfinished, whatever the consumers' backlogs.
     consumers_before: Option<Vec<(String, u64)>>,
 }
 
@@ -73,8 +76,9 @@ impl Core {
         })
     }
 
-    /// The event for the end of a consumer. An ephemeral one has an event only if messages may go
-    /// with it, and all of them share one entry.
+    /// Returns the event for the deletion or expiry of a consumer. An ephemeral consumer has an
+    /// event only if its end may remove messages, and all ephemeral consumers share one history
+    /// entry.
     pub(in crate::stream) fn consumer_end_event(&self, name: &str, cause: Cause) -> Option<Event> {
         let consumer = self.consumers.get(name)?;
         let action = if cause == Cause::InactiveThreshold {
@@ -153,7 +157,8 @@ impl Core {
                 true
             }
             Action::Purged => self.config.retention == Retention::Limits,
-            // A queue keeps the jobs that a consumer has given up, and deleting one loses nothing.
+            // A work queue keeps the messages that a consumer has abandoned. Deleting such a
+            // message loses nothing.
             Action::MessageDeleted => {
                 self.config.retention == Retention::Limits || durables().next().is_some()
             }
@@ -223,7 +228,8 @@ impl Core {
             consumers_before,
         } = removal;
         if is_of_consumer {
-            // Other consumers may have been deleted meanwhile, for the same cause.
+            // The difference may include removals for other consumers that were deleted meanwhile,
+            // so it is capped at this consumer's backlog.
             let removed = self
                 .ledger
                 .removed_for(cause)
@@ -277,7 +283,7 @@ impl Core {
     }
 
     pub(in crate::stream) fn record_consumer_loss(&mut self, name: &str, cause: Cause, count: u64) {
-        // A work queue counts the jobs that it removes itself, with or without a consumer.
+        // A work queue's own ledger already counts the messages that the queue removes.
         if self.config.retention != Retention::WorkQueue || cause == Cause::MaxDeliver {
             // The losses of all ephemeral consumers share one entry.
             let consumer = self.consumers.get(name);
@@ -286,7 +292,8 @@ impl Core {
         }
     }
 
-    /// The stream is no longer the leader. Drops the events whose changes may never be committed.
+    /// Drops the events whose changes may never be committed. Called when this replica stops being
+    /// the leader.
     pub(super) fn abandon_events(&mut self) {
         let committed = self.take_events(self.log.durable());
         let committed = committed.into_iter().map(|it| (Position::default(), it));

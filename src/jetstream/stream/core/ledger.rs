@@ -2,9 +2,10 @@
 //!
 //! Invariants
 //! - Every message that the stream held at the start or has accepted since is either still held or
-//!   was removed for a recorded cause. The log counts the first three independently, so a removal
-//!   without a cause is detected.
-//! - Lost work is stored in the same commit batch as its cause.
+//!   was removed for a recorded cause. The log independently counts the initial, accepted and held
+//!   messages, so a removal without a cause is detected.
+//! - Lost work (messages dropped before they were processed) is stored in the same commit batch as
+//!   its cause.
 
 use super::{Core, Role};
 use crate::config::Storage;
@@ -29,13 +30,15 @@ pub(in crate::stream) struct Ledger {
     removed: ByCause,
     duplicates: u64,
     skipped: u64,
-    /// Excludes the accepted publishes, which the log counts.
+    /// Counts the outcomes of operations. Accepted publishes are excluded, because the log counts
+    /// them.
     pub(in crate::stream) attempts: Attempts,
     /// Every message in a work queue is a job, whether or not it has a consumer yet.
     pub(super) is_work_queue: bool,
     lost: LostWork,
-    /// Whether a mirror contacted its origin before the origin's first message, and should
-    /// therefore get all of them. [`LOST_WORK`] stores this as an empty list.
+    /// Whether a mirror contacted its origin (the stream that it copies) before the origin had any
+    /// message, and should therefore get every message. [`LOST_WORK_STATE`] stores this as an empty
+    /// list.
     expects_first: bool,
     /// Whether this is a memory stream that had no data from before `since`.
     has_begun_again: bool,
@@ -48,6 +51,7 @@ impl Ledger {
     #[inline]
     pub(in crate::stream) fn removed(&mut self, cause: Cause, count: u64, wall: u64) {
         self.removed.add(cause, count);
+        // In a work queue, every stored message is unfinished work.
         if self.is_work_queue && cause.loses_work(true) || cause == Cause::InactiveThreshold {
             self.lose(cause, count, wall);
         } else if self.is_work_queue && cause == Cause::Rollup {
@@ -86,9 +90,9 @@ impl Ledger {
         self.expects_first
     }
 
-    /// Counts the first messages of an origin that was recreated at `created`, which a mirror
-    /// skips. Returns whether they were not counted before: every restart and election rediscovers
-    /// them.
+    /// Counts the first `count` messages of an origin that was recreated at `created`. A mirror
+    /// skips them, because they reuse sequences. Returns `false` if they were already counted,
+    /// since every restart and election rediscovers them.
     pub(in crate::stream) fn skip_reused(&mut self, count: u64, created: Time, wall: u64) -> bool {
         if count == 0 || self.lost.has_reuse(created) {
             return false;
@@ -105,7 +109,7 @@ impl Ledger {
     }
 
     /// Takes over the recent losses of a deleted consumer. A work queue has already counted its
-    /// removed jobs, and keeps the given-up ones for the next consumer.
+    /// removed jobs, and keeps the abandoned ones for the next consumer.
     pub(in crate::stream) fn inherit(&mut self, work: &LostWork, wall: u64) {
         for lost in work.all() {
             if !self.is_work_queue && lost.age(wall) < LOSS_RECENT_FOR {
@@ -192,7 +196,7 @@ impl Ledger {
 }
 
 impl Core {
-    /// Starts counting at wall-clock time `wall`. `saved` is the state [`LOST_WORK`].
+    /// Starts counting at wall-clock time `wall_ns`. `saved` is the state [`LOST_WORK`].
     pub(in crate::stream) fn open_ledger(&mut self, saved: Option<&SavedState>, wall: u64) {
         let lost = saved.and_then(|saved| LostWork::read(&saved.value));
         let has_history = saved.is_some() || self.state().last_time > 0;

@@ -1,7 +1,7 @@
 //! Interprets a stream's limits. *Hot path.*
 //!
-//! While corruption leaves the configuration unconfirmed, the limits reject messages but remove
-//! none. Nor do they remove any while a migration fills the stream.
+//! The limits reject messages but remove none in two cases: while the stored configuration may be
+//! wrong because of corruption, and while a migration fills the stream.
 
 use crate::config::{Discard, StreamConfig};
 use crate::stream::saved::Damage;
@@ -16,8 +16,8 @@ pub(in crate::stream) struct Limits<'a> {
     may_remove: bool,
 }
 
-/// The longest history of a key in a bucket. With a per-subject limit up to this value, a stream
-/// has a few messages of each subject, anywhere in its log.
+/// The longest history of a key in a bucket. A stream with a per-subject limit up to this value has
+/// only a few messages per subject, which may be anywhere in its log.
 const HISTORY_MAX: u64 = 64;
 
 impl<'a> Limits<'a> {
@@ -70,8 +70,8 @@ impl<'a> Limits<'a> {
         }
     }
 
-    /// Returns why a full stream that discards new messages rejects this one, if it does. `size` is
-    /// the message's size as the limits count it.
+    /// Returns the reason for rejecting a message under `Discard::New`, or `None` if it fits.
+    /// `size` is the message's size as the limits count it.
     #[inline]
     pub(in crate::stream) fn refusal(
         self,
@@ -106,6 +106,7 @@ impl<'a> Limits<'a> {
             need_entry(log, first)?;
             freed = log.size_of(first).unwrap_or(0);
         }
+        // A message may exceed `max_bytes` only if it replaces one that is at least as large.
         Ok((freed < size).then_some("maximum bytes exceeded"))
     }
 }

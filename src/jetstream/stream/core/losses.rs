@@ -24,14 +24,15 @@ const SEQUENCES_PER_SECOND_MAX: u64 = 1_000_000;
 /// Added to that time span, to allow for bursts and clock skew.
 const SLACK_SECONDS: u64 = 60;
 
-/// The value of [`work::WITNESSES`].
+/// A loss from `first` on that absent replicas may still disprove. Stored under
+/// [`work::WITNESSES`].
 #[derive(Serialize, Deserialize)]
 struct PossibleLoss {
     first: Sequence,
     witnesses: Witnesses,
 }
 
-/// The value of [`work::MIRROR`].
+/// Records that a mirror may have lost its messages from `first` on. Stored under [`work::MIRROR`].
 #[derive(Serialize, Deserialize)]
 struct LostCopies {
     first: Sequence,
@@ -39,7 +40,7 @@ struct LostCopies {
 }
 
 impl Core {
-    /// Returns the list of losses, including the one that release 0.5 stored with the
+    /// Returns the list of losses, including the single loss that release 0.5 stored with the
     /// configuration.
     pub(in crate::stream) fn losses(&self) -> Losses {
         let mut losses = self.log.losses();
@@ -58,7 +59,7 @@ impl Core {
         Lost::new(losses, damage, self.state().first, wall)
     }
 
-    /// Updates the list when the stream becomes leader, before it stores anything. `lost_end` is
+    /// Updates the list when the stream becomes leader, before it stores anything. `tail_loss` is
     /// the value of [`LOSS_STATE`], if the log has that state or produced it while opening.
     pub(in crate::stream) fn review_losses(&mut self, lost_end: Option<&[u8]>) {
         let before = self.log.losses();
@@ -84,13 +85,14 @@ impl Core {
         }
     }
 
-    /// Lists the corrupt messages that no replica can restore. A replicated stream also removes
-    /// them, so that its consumers and Raft snapshots can proceed. A standalone server keeps them
-    /// for the operator. Returns whether the log changed.
+    /// Records as lost the corrupt messages that no replica can restore. A replicated stream also
+    /// removes them, so that its consumers and Raft snapshots can proceed. A standalone server
+    /// keeps them for the operator. Returns whether the log changed.
     pub(in crate::stream) fn list_damage(&mut self) -> bool {
         let before = self.log.end();
         let mut ranges = self.log.take_unlisted_losses();
         ranges.sort_cold_by_key(|range| *range.start());
+        // Merge adjacent and overlapping ranges.
         ranges.dedup_by(|next, range| {
             let is_adjacent = *next.start() <= range.end() + 1;
             if is_adjacent {
@@ -116,8 +118,8 @@ impl Core {
         self.log.end() != before
     }
 
-    /// Skips the sequences that lost messages beyond the end of the log may have had. The stream is
-    /// known to have reached `floor` earlier.
+    /// Messages may have been lost from the end of the log. Skips every sequence that they could
+    /// have had. The stream is known to have reached `floor` earlier.
     pub(in crate::stream) fn skip_lost_end(&mut self, cause: LossCause, floor: Sequence) {
         if self.log.states().contains_key(LOSS_STATE) {
             self.log.remove_state(LOSS_STATE);
@@ -174,14 +176,15 @@ impl Core {
         let start = self.config.mirror.as_ref().map_or(0, |it| it.opt_start_seq);
         let first = from.max(start);
         let lost = work::get::<LostCopies>(&self.log, work::MIRROR);
-        // For a bucket, the origin has merely overwritten those values.
+        // With a per-subject limit, as in a key-value bucket, a gap is no loss: the origin has
+        // merely overwritten those values.
         if let Some(lost) = lost.filter(|_| first < next && self.config.max_msgs_per_subject <= 0) {
             self.list_lost_copies(&lost, first..=next - 1);
         }
         self.log.skip_to(next);
     }
 
-    /// Lists a gap in the origin as a loss. Later gaps in the same catch-up widen that entry.
+    /// Records a gap in the origin as a loss. Later gaps in the same catch-up widen that entry.
     fn list_lost_copies(&mut self, lost: &LostCopies, gap: RangeInclusive<Sequence>) {
         let mut losses = self.log.losses();
         let is_of_catch_up =
@@ -211,6 +214,8 @@ impl Core {
         work::remove(&mut self.log, work::MIRROR);
     }
 
+    /// Stores the witnesses of the possible loss that starts at `first`: the absent replicas that
+    /// may have had more messages.
     pub(in crate::stream) fn set_witnesses(&mut self, first: Sequence, witnesses: Witnesses) {
         if self
             .log
@@ -227,6 +232,8 @@ impl Core {
         }
     }
 
+    /// Handles a witness's report on its log. Once all witnesses have confirmed that they had no
+    /// further messages, the possible loss is removed from the list.
     pub(in crate::stream) fn handle_testimony(&mut self, testimony: &Testimony) {
         let Some(mut loss) = work::get::<PossibleLoss>(&self.log, work::WITNESSES) else {
             return;
@@ -266,8 +273,8 @@ impl Core {
         (seconds + SLACK_SECONDS) * SEQUENCES_PER_SECOND_MAX
     }
 
-    /// Lists the loss from a replica with a divergent history, whose last message has the sequence
-    /// `last` and the timestamp `time`. Returns whether the list already covers that loss.
+    /// Records the loss from a replica with a divergent history, whose last message has the
+    /// sequence `last` and the timestamp `time`. Returns whether the list already covers that loss.
     pub(in crate::stream) fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
         let losses = self.log.losses();
         let is_copy = self.config.mirror.is_some();
@@ -282,7 +289,7 @@ impl Core {
         if is_own_end || self.log.time_of(last) == Some(time) {
             return true;
         }
-        // The other history ended before this one continued.
+        // The histories diverge no later than this log's first message after `time`.
         let Some(first) = self.log.find_time(time.saturating_add(1)) else {
             return false;
         };

@@ -10,7 +10,7 @@
 //! | `history` | produces the events of the stream's history |
 //! | `limits` | interprets the configured limits |
 //! | `ceiling` | how far a batch may exceed them before the excess is removed |
-//! | `purge` | removes many messages in slices |
+//! | `purge` | removes many messages in slices (bounded amounts of work) |
 //! | `atomic` | removals that must be in the same commit batch as their cause |
 //! | `consuming` | calls into consumers |
 //! | `saving` | writes configurations and progress to the log |
@@ -23,7 +23,7 @@
 //!   [`Core::drop_segments`] and [`Core::drop_all`]. A service uses a `ServiceLog` for this, and a
 //!   batch of publishes uses `Arrivals`. Only a message that no consumer wants may be appended and
 //!   removed within one call without notification. Consumers are also not notified of the removal
-//!   of a released message on which none has a claim.
+//!   of a released (acked) message that no consumer still needs.
 //! - When a call into a consumer returns, the messages that it released are removed, or have a job
 //!   queued.
 
@@ -90,19 +90,22 @@ pub(super) struct Core {
     pub(super) config: StreamConfig,
     /// The effective setting for direct gets, from the configuration, the account and the server.
     pub(super) has_consistent_reads: bool,
-    /// Whether `persist_mode: async` selects `written`. It does not for a stream created by a
-    /// release that ignored the option.
+    /// Whether `persist_mode: async` selects the durability `written`. This is `false` for a stream
+    /// created by a release that ignored the option.
     pub(super) is_async: bool,
+    /// Whether a service, such as the MQTT session store, keeps its data in this stream's log.
     pub(super) has_service: bool,
     /// The losses not yet reported in an advisory.
     pub(super) untold_losses: Option<Box<trunkline_log::Losses>>,
     /// Whether `max_age` spares the last message of each subject.
     pub(super) keeps_last: bool,
-    /// The messages before this sequence are older than `max_age`. Zero unless one was spared.
+    /// The messages before this sequence are older than `max_age`. Zero unless `keeps_last` has
+    /// spared such a message.
     pub(super) spared_before: Sequence,
-    /// Whether a message without a TTL inherits that of its predecessor.
+    /// Whether a message without a TTL inherits the TTL of the previous message on its subject.
     pub(super) renews_ttl: bool,
-    /// Warnings for the server's log. Each is a sentence without its subject, which is the stream.
+    /// Warnings for the server's log. Each is the rest of a sentence that starts with the stream's
+    /// name.
     pub(super) warnings: Vec<String>,
     /// The tokens that identify the stream in ack subjects.
     pub(super) ack_tokens: Box<str>,
@@ -135,7 +138,8 @@ pub(super) struct Core {
     pub(super) is_recovering: bool,
     /// The time of the current call.
     pub(super) time: Moment,
-    /// The limits that have caused rejections. The host reports them.
+    /// The limits that have caused rejections. The host, which runs the account's streams on this
+    /// shard, reports them.
     pub(super) shortages: Shortages,
     pub(super) atomic: AtomicJobs,
     /// Dropped messages, kept until a job takes them over to free their memory.
@@ -258,7 +262,7 @@ impl Core {
         !self.is_recovering
     }
 
-    /// Fails if there is not enough memory to grow from `before` to `after` bytes.
+    /// Fails if there is not enough memory to grow from `old_bytes` to `new_bytes`.
     pub(super) fn check_growth(&self, before: usize, after: usize) -> Result<(), ApiError> {
         if after.saturating_sub(before) as u64 > self.allowance {
             self.shortages.note(Shortage::Assets);
@@ -281,8 +285,8 @@ impl Core {
         self.replies.inform(&self.log, to, headers, payload);
     }
 
-    /// Fails a request that is unfinished when the stream loses leadership. `kind` is the response
-    /// type.
+    /// Fails a request that is unfinished when the stream loses leadership. If `is_change`, the
+    /// request may still take effect, so the client is told that the outcome is unknown.
     pub(super) fn give_up(&mut self, to: &[u8], kind: &'static str, is_change: bool) {
         let error = |error| api::answer(kind, Err::<api::Success, _>(error));
         if is_change {

@@ -1,4 +1,5 @@
-//! Bulk removals that may take several slices: purges, rollups and releases.
+//! Bulk removals: purges, rollups and releases (removals of messages that consumers no longer
+//! need). They may take several slices, which are bounded amounts of work.
 
 use super::{Core, RemovalEvent};
 use crate::api::{self, Purged};
@@ -17,10 +18,10 @@ use trunkline_log::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, 
 pub(in crate::stream) struct Purge {
     filter: Filter,
     next: Sequence,
-    /// Exclusive.
+    /// The end of the range, exclusive.
     end: Sequence,
-    /// The number of matching messages before `end` that must still be kept. `end` first moves back
-    /// past them.
+    /// The number of matching messages before `end` that must still be kept. Before removing
+    /// anything, the purge moves `end` back past that many matches.
     keep: u64,
     purged: u64,
     cause: Cause,
@@ -36,6 +37,7 @@ impl Purge {
     /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn give_up(&self, core: &mut Core) {
         if let Some((to, answer)) = &self.to {
+            // `true`: a purge is a change, so its outcome is reported as unknown.
             core.give_up(to, answer, true);
         }
     }
@@ -87,7 +89,8 @@ impl Purge {
         }
     }
 
-    /// Creates a purge of `first..=last`, which the original of a migrated stream has removed.
+    /// Creates a purge of `first..=last`, for a migration in which the original stream has removed
+    /// that range.
     pub(in crate::stream) fn between(first: Sequence, last: Sequence) -> Purge {
         Purge::within(first, last, Filter::all(), Cause::Deleted)
     }
@@ -190,6 +193,7 @@ impl Release {
                 return Ok(Rest::More);
             }
         }
+        // In a work queue, a worker's ack completes the message.
         let is_done = self.is_of_worker && stream.config.retention == Retention::WorkQueue;
         let mut slice = stream.slice_of_removals();
         let mut claims: Option<Claims> = None;
@@ -223,8 +227,8 @@ impl Release {
     }
 }
 
-/// Removes a message unless a consumer needs it, and does the same for some following messages with
-/// the same claim. Returns the last sequence handled.
+/// Removes the message `sequence` unless a consumer needs it. May also handle the following
+/// messages, if `claims` gives the same answer for them. Returns the last sequence handled.
 fn release_alike(
     stream: &mut Core,
     sequence: Sequence,

@@ -12,11 +12,12 @@ use trunkline_api::ledger::Cause;
 use trunkline_base::budget::price;
 use trunkline_log::{Leading, Removal, Sequence, SubjectId};
 
-/// Maximum number of individual removals in one slice, which take about 100 µs.
+/// Maximum number of individual removals in one slice (a bounded amount of work). That many take
+/// about 100 µs.
 const REMOVALS_PER_SLICE: usize = 1024;
 
-/// A segment is only dropped whole if at most this many of its messages have a timer or are
-/// pending. Each of those needs individual work.
+/// A segment is only dropped whole if at most this many of its messages have a timer or a pending
+/// ack. Each of those needs individual work.
 const TRACKED_IN_SEGMENT_MAX: usize = 8 * REMOVALS_PER_SLICE;
 
 /// Returns which limit a stream with this many messages exceeds, given that it exceeds `max_msgs`
@@ -55,7 +56,7 @@ impl Core {
     }
 
     /// Removes the message `first`, and any number of the following ones up to `last`. No consumer
-    /// may have a claim on them, so only timers are notified. Returns the last sequence removed.
+    /// may still need them, so only timers are notified. Returns the last sequence removed.
     pub(super) fn remove_unclaimed(
         &mut self,
         first: Sequence,
@@ -74,9 +75,9 @@ impl Core {
         Ok(end)
     }
 
-    /// Drops whole segments from the start of the log, for one slice and while `is_over` confirms
-    /// that all messages of the next one should go. Returns the number of messages dropped. If a
-    /// segment cannot be dropped whole, the caller removes its messages one by one.
+    /// Drops whole segments from the start of the log, until the slice ends or `should_drop`
+    /// returns `false` for the next segment. Returns the number of messages dropped. If a segment
+    /// cannot be dropped whole, the caller removes its messages one by one.
     pub(in crate::stream) fn drop_segments(
         &mut self,
         why: Why,
@@ -86,7 +87,8 @@ impl Core {
         let mut messages = 0;
         while !self.log.meter.has_reached(slice)
             && let Some(segment) = self.log.leading_segment()
-            // Dropping a segment visits every consumer, which must be worth it.
+            // Dropping a segment visits every consumer, so it only pays off if the segment has more
+            // messages than there are consumers.
             && segment.messages > 1 + self.consumers.len() as u64
             && is_over(self, &segment)
         {
@@ -135,8 +137,8 @@ impl Core {
         all.messages
     }
 
-    /// Checks whether the oldest messages may be dropped in bulk. If so, returns those that have
-    /// timers.
+    /// Checks whether the oldest messages may be dropped in bulk. If so, returns the sequences of
+    /// those that have timers.
     fn check_drop(&self, oldest: &Leading, why: Why) -> Option<Vec<Sequence>> {
         let max = TRACKED_IN_SEGMENT_MAX;
         let meter = &self.log.meter;
@@ -156,8 +158,8 @@ impl Core {
         REMOVALS_PER_SLICE / (1 + self.consumers.len() / 8).min(REMOVALS_PER_SLICE)
     }
 
-    /// Returns a slice limited to `removals_per_slice` removals, or fewer if their subjects make
-    /// them expensive.
+    /// Returns a work budget limited to `removals_per_slice` removals, or fewer if their subjects
+    /// make them expensive.
     #[inline]
     pub(in crate::stream) fn slice_of_removals(&self) -> Slice {
         Slice::new(&self.log, self.removals_per_slice())
@@ -168,7 +170,7 @@ impl Core {
         Limits::of(&self.config, &self.damage).suspended(self.is_filling)
     }
 
-    /// Tells the log which part of its index the limits need on every publish.
+    /// Pins the part of the log's index that the limits need on every publish.
     pub(in crate::stream) fn pin_index(&mut self) {
         let pinned = self.limits().pinned();
         self.log.cache().pin_index(pinned);
@@ -250,7 +252,8 @@ impl Core {
         self.remove_beyond_limits()
     }
 
-    /// Whether it is unknown which messages consumers want.
+    /// Whether it is unknown which messages consumers want, because the stream is damaged or is
+    /// being filled by a migration.
     #[inline]
     pub(super) fn has_unknown_interest(&self) -> bool {
         self.config.retention == Retention::Interest && self.damage.needs_user() || self.is_filling

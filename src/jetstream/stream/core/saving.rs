@@ -1,4 +1,5 @@
-//! Writes a stream's configuration and its consumers' states to the log. *Control path.*
+//! Writes a stream's configuration and its consumers' states to the log. A state is a named value
+//! that the log stores beside the messages. *Control path.*
 
 use super::Core;
 use super::LOST_WORK;
@@ -8,7 +9,8 @@ use crate::stream::saved::{Created, Damage, STREAM};
 use trunkline_base::budget::price;
 
 impl Core {
-    /// Writes the full value of a stream or consumer state. Returns whether it has a value.
+    /// Writes the full value of a stream or consumer state. Returns `false` if there is nothing to
+    /// write.
     pub(in crate::stream) fn save(&mut self, name: &[u8]) -> bool {
         let Some(value) = self.saved(name) else {
             return false;
@@ -45,13 +47,15 @@ impl Core {
             return self.consumers.get(consumer)?.lost_work_state();
         }
 
+        // The state `NAME` holds a consumer's progress, and `NAME.` holds its configuration.
         let consumer = std::str::from_utf8(name.strip_suffix(b".").unwrap_or(name)).ok()?;
         let kept = self.consumers.get_mut(consumer)?;
         let is_in_memory = kept.config().mem_storage && !self.log.is_replicated();
         if !name.ends_with(b".") {
             return (!is_in_memory).then(|| kept.whole_state());
         }
-        // In a cluster, such a consumer loses only its progress in a restart.
+        // In a cluster (`revision > 0`), a long-lived memory consumer keeps its configuration
+        // across a restart, and loses only its progress.
         let comes_back = self.revision > 0 && kept.config().is_lasting();
         self.saved_config(consumer)
             .filter(|_| !is_in_memory || comes_back)

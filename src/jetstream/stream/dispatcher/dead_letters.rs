@@ -1,4 +1,5 @@
-//! Sends a stream's dead letters, and handles their acks. *Off the hot path.*
+//! Sends a stream's dead letters (copies of messages that a consumer has abandoned), and handles
+//! their acks. *Off the hot path.*
 //!
 //! A stream subscribes to a secret inbox before it sends its first dead letter. A letter's reply
 //! subject consists of that inbox, the consumer's name and the message's sequence.
@@ -19,7 +20,7 @@ const ANSWER_BYTES_MAX: usize = 4096;
 /// A stream's subscription for the acks of its dead letters.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct LetterInbox {
-    /// The inbox's subject prefix. `None` once it is closed.
+    /// The inbox's subject prefix. `None` once the inbox is closed.
     prefix: Option<String>,
     effect: Option<StreamEffect>,
     /// A warning for the server's log. One at a time is enough, because letters are retried.
@@ -70,9 +71,9 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Logs why a consumer's earlier dead letters were not stored, if they failed. With its added
-    /// headers, a letter may exceed the size of any client message, and the limit of a leaf node
-    /// link.
+    /// Logs why a consumer's earlier dead letters were not stored, if they failed. A missing
+    /// response may be due to size: with its added headers, a letter can exceed both `max_payload`
+    /// and the limit of a leaf node link.
     fn report_unstored(&mut self, name: &str, letter: &DeadLetter) {
         let consumer = self.core.consumers.get(name);
         let Some(known) = consumer.and_then(|it| it.dead_letter_failure()) else {
@@ -98,7 +99,8 @@ impl Dispatcher<'_> {
         ));
     }
 
-    /// Handles a response to a dead letter. Other subscribers of its subject may respond too.
+    /// Handles a response to a dead letter. Other subscribers of the letter's subject may respond
+    /// too, so anything but a publish ack is ignored.
     pub fn handle_dead_letter_ack(&mut self, message: &Publication<'_>, time: Moment) {
         let subject = str::from_utf8(message.subject.as_bytes()).unwrap_or_default();
         let mut tokens = subject.rsplit('.');

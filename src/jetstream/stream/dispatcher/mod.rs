@@ -13,7 +13,8 @@ use trunkline_log::Log;
 
 pub(super) use dead_letters::LetterInbox;
 
-/// The interface through which the host drives a stream's consumers.
+/// The interface through which the host (which runs the account's streams on a shard) drives a
+/// stream's consumers.
 #[derive(Debug)]
 pub struct Dispatcher<'a> {
     core: &'a mut Core,
@@ -35,7 +36,7 @@ impl<'a> Dispatcher<'a> {
         }
     }
 
-    /// Does one slice of the consumers' work.
+    /// Does one slice (a bounded amount) of the consumers' work.
     pub fn run_consumers(&mut self, time: Moment, interest: &mut dyn Interest) -> Rest {
         if !self.core.is_active() {
             return Rest::Idle;
@@ -55,7 +56,7 @@ impl<'a> Dispatcher<'a> {
         for name in std::mem::take(&mut self.core.consumers.inactive) {
             Definitions::new(self.core, self.watch).remove_inactive_consumer(&name);
         }
-        // A removal schedules every consumer that it notifies.
+        // The removals above may have notified consumers, which makes them ready to run again.
         match rest {
             Rest::Idle if self.core.consumers.has_ready() => Rest::More,
             rest => rest,
@@ -95,7 +96,8 @@ impl<'a> Dispatcher<'a> {
         })
     }
 
-    /// Like `ack`, for a batch of plain acks. Without such a consumer, `acks` is not consumed.
+    /// Like `handle_ack`, for a batch of plain acks. If the consumer does not exist or accepts no
+    /// acks, `acks` is not consumed.
     #[inline]
     pub fn plain_acks<'b>(
         &mut self,
@@ -109,7 +111,7 @@ impl<'a> Dispatcher<'a> {
         })
     }
 
-    /// Calls `tell` if the consumer exists and accepts acks. Returns whether it did.
+    /// Calls `call` if the consumer exists and accepts acks. Returns whether it did.
     #[inline]
     fn with_acking_consumer(
         &mut self,
@@ -134,8 +136,8 @@ impl<'a> Dispatcher<'a> {
         self.core.consumers.look_for_receivers(subjects);
     }
 
-    /// Takes the hash of the next deliver subject to report to the host, and whether a consumer is
-    /// now waiting for a subscriber to it.
+    /// Takes the next update for the host: the hash of a deliver subject, and whether a consumer is
+    /// now waiting for a subscriber to that subject.
     #[inline]
     pub fn next_unheard(&mut self) -> Option<(u64, bool)> {
         self.core.consumers.next_unheard()

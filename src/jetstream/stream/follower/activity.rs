@@ -16,13 +16,15 @@ impl Activity {
     /// progress.
     pub(in crate::stream) fn note(&mut self, core: &Core, state: &[u8], record: &[u8]) {
         let name = std::str::from_utf8(state).ok();
+        // Only the name of a consumer's progress state has no dot.
         let Some(name) = name.filter(|name| !name.contains('.')) else {
             return;
         };
         let states = core.log.states();
         let before = states.get(state);
         let before = before.map(|it| &it.changes.last().unwrap_or(&it.value)[..]);
-        // A Raft snapshot sends the progress before the configuration, and does not reveal its age.
+        // Progress without a configuration comes from a Raft snapshot. Its age is unknown, so it
+        // does not count as activity.
         if before.is_none() && !states.contains_key(&config_of(name)[..]) {
             return;
         }

@@ -1,4 +1,4 @@
-//! Applies changes to a stream verbatim, from its leader or from a snapshot. *Hot path* of
+//! Applies changes to a stream verbatim, from its leader or from a Raft snapshot. *Hot path* of
 //! followers.
 //!
 //! Invariant: message IDs and TTLs are kept up to date, so a new leader reads no messages unless
@@ -44,9 +44,11 @@ impl<'a> Follower<'a> {
                 self.note_headers(sequence, &message)
             }
             Change::Append(NO_SEQUENCE, part) => {
+                // Not a real message: it carries the duplicate window's IDs in a Raft snapshot.
                 self.apply_snapshot_ids(&part);
             }
-            // This skip stands for a message that no consumer wanted, and that had no ID.
+            // A skip of exactly one sequence stands for a message that no consumer wanted, and that
+            // had no ID.
             Change::SkipTo(to, _) if to.checked_sub(next) == Some(1) => {
                 self.admission.last_id.clear();
             }
@@ -62,6 +64,8 @@ impl<'a> Follower<'a> {
             }
             Change::PutState(STREAM, value) => self.follow_config(value),
             Change::PutState(name, _) | Change::RemoveState(name) if name.ends_with(b".") => {
+                // A state whose name ends in a dot is a consumer's configuration, so the cached
+                // count is stale.
                 self.core.followed.take();
             }
             _ => {}
@@ -69,6 +73,7 @@ impl<'a> Follower<'a> {
         forgotten
     }
 
+    /// Records the message ID and TTL from the headers of an appended message.
     #[inline]
     fn note_headers(&mut self, sequence: Sequence, message: &NewMessage<'_>) {
         self.admission.last_id.clear();

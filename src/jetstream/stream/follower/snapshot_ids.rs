@@ -1,18 +1,18 @@
 //! Transfers the duplicate window's message IDs in the Raft snapshot for a memory replica. The
 //! snapshot's messages alone lack the IDs of removed messages. *Control path.*
 //!
-//! Each part is a message with the sequence [`NO_SEQUENCE`]. No log stores such a message, so a
-//! server that does not know these parts skips them.
+//! The IDs are sent in parts. Each part is a message with the sequence [`NO_SEQUENCE`]. No log
+//! stores such a message, so a server that does not know these parts skips them.
 //!
 //! | subject | payload |
 //! |---|---|
 //! | `keys` | the keys of the ID hashes |
-//! | `run` | one run of IDs |
+//! | `run` | one run (a group of IDs with neighbouring sequences) |
 //! | `end` | the sequence before which the IDs are complete |
 //!
-//! Hashes made with different keys cannot be mixed, so the member replaces its own IDs when the
-//! last part arrives. A file stream sends no IDs, because its member may be in the middle of a
-//! checkpoint that has recorded its own keys.
+//! Hashes made with different keys cannot be mixed, so the receiving replica replaces its own IDs
+//! when the last part arrives. A file stream sends no IDs, because the receiver may be in the
+//! middle of a checkpoint that has recorded its own keys.
 
 use super::Follower;
 use crate::stream::admission::MessageIds;
@@ -27,7 +27,8 @@ const KEYS: &[u8] = b"keys";
 const RUN: &[u8] = b"run";
 const END: &[u8] = b"end";
 
-/// See [`trunkline_consensus::replica::StateMachine::extend_snapshot`].
+/// Writes the next part to `out`, and advances `cursor`. Returns whether more parts are ready. See
+/// [`trunkline_consensus::replica::StateMachine::extend_snapshot`].
 pub(in crate::stream) fn copy_ids(
     ids: &MessageIds,
     log: &Log,
@@ -76,6 +77,7 @@ impl Follower<'_> {
                     .log
                     .meter
                     .count(payload.len() / 16 * price::LOOK_UP);
+                // Merges the run into the IDs received so far.
                 ids.restore_run(
                     payload,
                     self.core.config.duplicate_window,

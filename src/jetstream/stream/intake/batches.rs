@@ -37,6 +37,7 @@ impl Intake<'_> {
             if result != Err(Declined::Unread) {
                 return result;
             }
+            // The commit must wait for a read. Undo the close, so that this message can be retried.
             batch.reopen(position.end);
             result
         };
@@ -63,7 +64,8 @@ impl Intake<'_> {
         let mut all = self.admission.check_atomic(&target, batch, &headers)?;
         let mut sequence = 0;
         for checked in &mut all {
-            // All were checked before the first was stored, so they got the same timestamp.
+            // All messages were checked before the first was stored, so they got the same
+            // timestamp. Assign each its own.
             checked.time = self.core.log.time_for(checked.time);
             sequence = self.store(checked);
         }
@@ -89,7 +91,8 @@ impl Intake<'_> {
         if origin == Origin::Trace {
             return Ok(Accepted::Told);
         }
-        // Check first: the message can only wait for a read as long as the batch has not advanced.
+        // Check the message before advancing the batch. If it must wait for a read, it is retried,
+        // which is only possible while the batch is unchanged.
         let stored = Publication {
             headers: &without_level(message.headers),
             ..*message

@@ -1,9 +1,11 @@
-//! The fast path into a stream: plain messages, in batches. *Hot path.*
+//! The fast path into a stream: plain messages (those that need no special checks), in batches.
+//! *Hot path.*
 //!
-//! The stream's `Headroom` is computed once. Messages that fit are then stored until the limits
-//! must be enforced, and meanwhile only the log and the duplicate window are updated for each.
-//! After that, consumers are notified, the acks get their log position, and the excess is removed.
-//! For most batches this happens once. With a per-subject limit, it happens for every message.
+//! The stream's `Headroom` (how much it can certainly accept) is computed once. Messages that fit
+//! are then stored until the limits must be enforced, with only the log and the duplicate window
+//! updated per message. After that, consumers are notified, the acks are tied to the log position
+//! that they must wait for, and the excess is removed. For most batches this happens once. With a
+//! per-subject limit, it happens for every message.
 //!
 //! Without this, `stream-publish-window` uses 36 % more CPU time.
 //!
@@ -29,7 +31,7 @@ impl Intake<'_> {
     }
 
     /// Does [`Intake::publish`] for `first`, and for as many following messages as are plain,
-    /// certainly fit, and total at most `bytes_max`. Returns how many it took from `rest`.
+    /// certainly fit, and total at most `max_bytes`. Returns how many it took from `rest`.
     #[inline]
     pub fn publish_plain<'m>(
         &mut self,
@@ -60,6 +62,7 @@ impl Intake<'_> {
             && let Some(next) = rest.next(&self.core.config.name, &self.core.log.meter)
         {
             message = next;
+            // Prefetch once per group, starting with the first message of `rest`.
             if rest.count % Messages::PREFETCH_GROUP == 1 {
                 self.prefetch_displaced(&message, &*rest.run);
             }
@@ -86,7 +89,7 @@ impl Intake<'_> {
     fn headroom(&self, quota: &Quota) -> Option<Headroom> {
         let core = &*self.core;
         let admission = &*self.admission;
-        // A new setting does not compile until it is classified here.
+        // The match is exhaustive, so that every new setting must be classified here.
         let needs_checks = |setting| match setting {
             StreamSetting::RenewTtl => core.renews_ttl,
             StreamSetting::KeepLast => core.spared_before > 0,
@@ -178,7 +181,8 @@ impl Intake<'_> {
                 }
             };
             arrivals.finish(log.next_sequence(), &log.meter);
-            // Neither a commit batch nor a Raft entry ends before the removals that follow.
+            // No commit batch or Raft entry can end between here and the removals below, so the
+            // acks also wait for those removals.
             acks.finish(log.end());
             goes_on
         };

@@ -44,7 +44,8 @@ impl Intake<'_> {
                 self.admission.marker_cause = None;
             }
         }
-        // If the stream accepted a marker, that has already removed the message.
+        // If the stream accepted a marker, the marker's rollup has already removed the message, and
+        // this does nothing.
         self.core
             .remove(sequence, Removal::Plain, Why::Single(cause))?;
         if is_schedule && cause == Cause::MaxAge {

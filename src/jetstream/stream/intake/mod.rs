@@ -5,8 +5,8 @@
 //! `publish_now`, `accept` and `store` to `Core::append`, and end in `acknowledge`. The special
 //! cases are in `batches`, `traced`, `scheduled`, `markers` and `successors`.
 //!
-//! Invariant: messages are stored in arrival order. While one waits for a read, later ones queue
-//! behind it.
+//! Invariant: messages are stored in arrival order. While one waits for a disk read, later ones
+//! queue behind it in the backlog.
 
 mod batches;
 mod fast_path;
@@ -32,15 +32,16 @@ use trunkline_base::failures::Failure;
 use trunkline_base::subject::Subject;
 use trunkline_log::{Filter, Log, NewMessage, Removal, Sequence};
 
-/// Maximum number of backlog messages published in one slice.
+/// Maximum number of backlog messages published in one slice (a bounded amount of work).
 const PUBLISHES_PER_SLICE: usize = 256;
 
-/// Ingests messages into a stream, from clients, origins, schedules and delete markers.
+/// Ingests messages into a stream, from clients, origins (the upstreams of mirrors and sources),
+/// schedules and delete markers.
 #[derive(Debug)]
 pub struct Intake<'a> {
     pub(super) core: &'a mut Core,
     pub(super) admission: &'a mut Admission,
-    /// The number of jobs waiting outside the core.
+    /// The number of the stream's queued jobs that `Core` does not hold.
     other_jobs: usize,
 }
 
@@ -102,14 +103,15 @@ impl Intake<'_> {
         std::mem::take(&mut self.admission.busy_refusals)
     }
 
-    /// Whether so much is waiting for the disk that no message is accepted.
+    /// Whether the disk is too far behind to accept any message.
     #[inline]
     pub(super) fn is_overloaded(&self, quota: &Quota) -> bool {
         self.core.is_disk_behind(quota.is_paced)
             || self.core.atomic.awaits_read() && self.core.is_too_busy_for(self.other_jobs, 0)
     }
 
-    /// Whether a new message must queue behind others, or wait for their removals.
+    /// Whether a new message must queue behind others, or wait for the removals that earlier
+    /// messages caused.
     #[inline]
     pub(super) fn has_queue(&self) -> bool {
         !self.admission.backlog.is_empty() || self.core.awaits_removals()
@@ -151,7 +153,8 @@ impl Intake<'_> {
     #[inline]
     fn publish_now(&mut self, message: &Publication<'_>, quota: &Quota) -> bool {
         let result = match self.accept(message, quota, Origin::Client) {
-            // A counter needs its value, so it waits even after a read has failed.
+            // Once an index read has failed, a message is rejected instead of waiting. A counter
+            // stream is the exception, because it needs the current value.
             Err(Declined::Unread)
                 if self.core.config.allow_msg_counter
                     || !self.core.log.files().index_has_failed() =>
@@ -192,7 +195,8 @@ impl Intake<'_> {
                     .write(self.core.log.end(), reply, b"", write);
             }
             Err(error) => {
-                // A deposed leader would have checked the message against stale state.
+                // Confirm leadership before responding, because a deposed leader would have checked
+                // the message against stale state.
                 self.core.log.confirm_lead();
                 self.core
                     .replies
@@ -231,6 +235,7 @@ impl Intake<'_> {
         origin: Origin,
     ) -> Result<Accepted, Declined> {
         let subject = message.subject.as_bytes();
+        // Counting tokens is only necessary if the subject has more bytes than the token limit.
         let is_long = subject.len() > STORED_TOKENS_MAX;
         if is_long && message.subject.tokens().nth(STORED_TOKENS_MAX).is_some() {
             let text = format_args!("subject has more than {STORED_TOKENS_MAX} tokens");
@@ -371,7 +376,8 @@ fn pass_over(log: &mut Log, ledger: &mut Ledger, new: &NewMessage<'_>, has_id: b
     if !must_be_appended {
         return log.skip_at(new.time);
     }
-    // Followers only learn an ID from its message.
+    // Followers learn message IDs only from appended messages, so append this one and remove it
+    // again.
     let sequence = log.append(new);
     log.remove(sequence, Removal::Plain);
     sequence

@@ -36,13 +36,15 @@ impl Intake<'_> {
         Rest::Idle
     }
 
+    /// Fires one schedule. `due` is its due time and the sequence of the message that defines it.
     fn publish_due(&mut self, due: (u64, Sequence), quota: &Quota) -> Result<(), Unread> {
         let fired =
             self.core
                 .timers
                 .schedules
                 .fire(&mut self.core.log, due, self.core.time.wall)?;
-        // If the stream is overloaded, this occurrence is skipped too.
+        // If the stream is overloaded, this occurrence is skipped, as it is when `fire` returns
+        // `None`.
         if let Some(fired) = fired.filter(|_| !self.is_overloaded(quota))
             && let Some(subject) = Subject::new(&fired.target)
         {

@@ -16,9 +16,11 @@ impl Intake<'_> {
         &mut self,
         message: &Publication<'_>,
     ) -> Result<Option<Vec<u8>>, Unread> {
+        // Delete markers and key-value deletes neither inherit nor pass on a TTL.
         let is_value = |block: &[u8]| !is_marker(block) && !headers::has(block, "KV-Operation");
         let lifetimes = &self.core.timers.lifetimes;
         let last = self.last_of(message.subject.as_bytes()).filter(|last| {
+            // The predecessor must have a TTL timer.
             lifetimes.between(*last, *last).next().is_some()
                 && is_value(message.headers)
                 && !PublishHeaders::of(message.headers).has(Name::Ttl)
@@ -33,8 +35,8 @@ impl Intake<'_> {
         }
     }
 
-    /// Expires a subject's last message if `max_age` has spared it, because the subject is about to
-    /// get a new one.
+    /// Expires a subject's last message if it is older than `max_age` and was only kept by
+    /// `keep_last`. Called when the subject is about to get a new message.
     #[inline(never)]
     pub(super) fn end_spared(&mut self, subject: &[u8]) {
         if let Some(last) = self.last_of(subject)

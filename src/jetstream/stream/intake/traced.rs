@@ -10,8 +10,8 @@ use trunkline_base::go_text::go_quote;
 use trunkline_protocols::events::trace::StreamStep;
 
 impl Intake<'_> {
-    /// Like [`Intake::publish`], but reports what happened to the message. With `is_only`, the
-    /// message is checked and a rejection is sent to its client, but nothing is changed.
+    /// Like [`Intake::publish`], but reports what happened to the message. With `is_trace_only`,
+    /// the message is checked and a rejection is sent to its client, but nothing is changed.
     pub fn publish_traced(
         &mut self,
         message: &Publication<'_>,
@@ -37,7 +37,8 @@ impl Intake<'_> {
             false => self.accept_transformed(&stored, quota, Origin::Client),
         };
         let result = match result {
-            // The trace does not wait for a read.
+            // The trace does not wait for a disk read. A real publish is queued, and its outcome is
+            // not traced.
             Err(Declined::Unread) if is_only => return step,
             Err(Declined::Unread) => {
                 self.enqueue(message, quota);
@@ -65,6 +66,8 @@ impl Intake<'_> {
         let text = |name| String::from_utf8_lossy(publish_headers.get(name).unwrap_or_default());
         let is = |other: ApiError| error.err_code == other.err_code;
         if is(errors::STREAM_WRONG_LAST_SEQUENCE) {
+            // The description ends with the actual sequence. Both sequence checks use this error
+            // code, so that number decides which one failed.
             let found = error.description.rsplit(' ').next().unwrap_or_default();
             let expected = publish_headers.number(Name::ExpectedLastSequence);
             let last = self.core.state().last;

@@ -1,5 +1,5 @@
-//! Works on the saved states of a stream that is not running: at startup, and in the store
-//! commands.
+//! Works on the saved states (named values stored in the log) of a stream that is not running: at
+//! startup, and in the store commands.
 
 mod portable;
 mod repair;
@@ -21,8 +21,9 @@ pub use repair::{RepairedStates, States};
 pub use rewinding::{is_identity_of, make_room, rewind_consumers, rewind_sources};
 pub use unloaded::UnloadedStream;
 
-/// Whether a state could be parsed at startup.
+/// Whether startup would be able to parse this state.
 pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool {
+    // The name `.` holds the stream's configuration, and `NAME.` holds a consumer's.
     match name.strip_suffix(b".") {
         Some(b"") => read::<Created<StreamConfig>>(saved).is_some(),
         Some(_) => read::<Created<ConsumerConfig>>(saved).is_some(),

@@ -1,5 +1,5 @@
-//! Converts between a [`PortableStream`] and the states of a log (`saved`). *Used by commands that
-//! move a store.*
+//! Converts between a [`PortableStream`] and the named states stored in a log (see the module
+//! `saved`). *Used by commands that move a store.*
 
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
@@ -11,8 +11,9 @@ use crate::stream::service::Services;
 use crate::stream::sourcing::{MARK_KEY, POSITIONS};
 use trunkline_log::{Change, Log};
 
-/// Reads the stream in a log, omitting unreadable states, which `store check` reports. Returns
-/// `None` if its configuration is unreadable.
+/// Reads a stream's configuration, consumers and other states from its log. Unreadable states are
+/// omitted, and `store check` reports them. Returns `None` if the stream's configuration is
+/// unreadable.
 pub fn read_portable(log: &Log, services: Services) -> Option<PortableStream> {
     let states = log.states();
     let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
@@ -20,6 +21,7 @@ pub fn read_portable(log: &Log, services: Services) -> Option<PortableStream> {
     stream.last = log.state().last;
     stream.last_time = log.last_time();
     let consumers = states.iter().filter_map(|(state, saved)| {
+        // `NAME.` holds a consumer's configuration. A bare `.` is the stream's, and is skipped.
         let name = std::str::from_utf8(state.strip_suffix(b".")?).ok()?;
         let own: Created<ConsumerConfig> = read(Some(saved).filter(|_| !name.is_empty())?)?;
         // A mirror or source recreates its direct consumer, and an older nats-server would reject a

@@ -1,7 +1,8 @@
-//! Rebuilds the states of a corrupt stream for its new log. *Used by `trunkline store repair`.*
+//! Rebuilds the states (configurations, consumer progress and so on) of a corrupt stream for its
+//! new log. *Used by `trunkline store repair`.*
 //!
-//! The result matches what the server would recover at startup (`saved`), except for a lost
-//! configuration: at startup, such a stream stays offline.
+//! The result matches what the server would recover at startup (see the module `saved`), except for
+//! a lost configuration: at startup, such a stream stays offline.
 
 use super::is_readable;
 use crate::config::{self, AccountLimits, ServerLimits, StreamConfig};
@@ -27,7 +28,7 @@ pub struct RepairedStates {
 }
 
 impl RepairedStates {
-    /// Repairs the states `found` in a log, whose corruption `report` describes. `others` are
+    /// Repairs the states `found` in a log, whose corruption `report` describes. `fallbacks` are
     /// possibly older states from elsewhere, best first. `now` is the wall-clock time in
     /// nanoseconds.
     ///
@@ -150,7 +151,8 @@ fn consumer(name: &str, states: &States, report: &Report, now: u64) -> Option<(S
     let own: Created<ConsumerConfig> = read(saved)?;
     let mut kept = States::from([(config, saved.clone())]);
     let Some(saved) = states.get(&name) else {
-        // The record of its start position may be lost.
+        // The consumer has no saved progress. That is only acceptable if neither state is suspect,
+        // because otherwise the record of its start position may have been lost.
         return of_config.or(of_progress).is_none().then_some((kept, false));
     };
     let (progress, is_set_back) = safe_progress(saved, of_progress)?;
@@ -167,7 +169,8 @@ fn consumer(name: &str, states: &States, report: &Report, now: u64) -> Option<(S
     Some((kept, is_set_back))
 }
 
-/// Returns the states of a service. A state whose value is lost falls back to an earlier record.
+/// Returns the states of the stream's service, such as the MQTT session store. A state whose value
+/// is lost falls back to an earlier record.
 fn service_states(
     found: &States,
     report: &Report,

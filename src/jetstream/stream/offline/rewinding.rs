@@ -14,9 +14,9 @@ use trunkline_log::{SavedState, Sequence};
 
 type States = BTreeMap<Box<[u8]>, SavedState>;
 
-/// Resets the consumers in `states` to their progress in `earlier`, at which point the stream ended
-/// at `last`. Consumers that are missing from `earlier`, or were created after `moment`, start from
-/// scratch. Returns how many were rewound.
+/// Resets the consumers in `states` to their progress in `earlier`. `last` is the stream's last
+/// sequence at that earlier point. Consumers that are missing from `earlier`, or were created after
+/// `moment`, start from scratch. Returns how many were rewound.
 pub fn rewind_consumers(
     states: &mut States,
     earlier: &States,
@@ -52,8 +52,8 @@ pub fn rewind_consumers(
     count
 }
 
-/// Returns the progress of a consumer that has delivered nothing, or `None` if it can resolve its
-/// start by itself.
+/// Returns the progress of a consumer that has delivered nothing, or `None` if its deliver policy
+/// does not depend on where the stream ends, so that it needs no saved progress.
 fn start_of(
     config: &ConsumerConfig,
     last: Sequence,
@@ -80,9 +80,9 @@ fn state_of(progress: &PortableProgress, config: &ConsumerConfig) -> SavedState 
     }
 }
 
-/// Raises each limit of the stream in `states` that its contents exceed, by the amount that it
-/// holds, so that restored messages displace no others. Returns the changed keys and their new
-/// values.
+/// Raises the stream's limits in `states`, so that restored messages displace no others. The array
+/// gives the amounts that the stream holds. A limit that is below its amount is increased by that
+/// amount. Returns the changed keys and their new values.
 pub fn make_room(
     states: &mut States,
     [messages, bytes, of_a_subject]: [u64; 3],

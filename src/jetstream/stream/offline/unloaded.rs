@@ -1,5 +1,5 @@
-//! Decides which streams are handed to their hosts unloaded at startup, and when the hosts load
-//! them. *At startup.*
+//! Decides which streams start unloaded, and when their hosts (which run the streams on a shard)
+//! load them. *At startup.*
 
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
@@ -17,8 +17,9 @@ pub struct UnloadedStream {
     pub config: StreamConfig,
     pub created: Time,
     pub consumers: usize,
-    /// `None` if the stream stays idle until a client uses it. Otherwise its statistics must not be
-    /// reported before it is loaded.
+    /// `None` if the stream stays unloaded until a client uses it. Otherwise it is loaded during
+    /// startup, and its statistics must not be reported until then. The value says how well the
+    /// checkpoint matches the files.
     pub loads_at_once: Option<Fit>,
 }
 
@@ -52,9 +53,10 @@ impl UnloadedStream {
         })
     }
 
-    /// Checks whether a stream can stay unloaded. Returns `None` if messages may expire or become
-    /// due, or if a consumer has work to do: it awaits acks, pushes, or has an inactive threshold.
-    /// Also returns `None` if a consumer's backlog can only be counted from the messages.
+    /// Returns the stream if it can stay unloaded until it is used. Returns `None` if messages may
+    /// expire or become due, or if a consumer has work to do: it awaits acks, pushes, or has an
+    /// inactive threshold. Also returns `None` if a consumer's backlog can only be counted from the
+    /// messages.
     pub fn read(
         state: &LogState,
         states: &BTreeMap<Box<[u8]>, SavedState>,
@@ -75,6 +77,7 @@ impl UnloadedStream {
         let mut consumers = 0;
         for (name, saved) in states {
             let rests = match name.strip_suffix(b".") {
+                // The state `.` is the stream's configuration, and `NAME.` is a consumer's.
                 Some(b"") => true,
                 Some(consumer) => {
                     consumers += 1;
@@ -83,6 +86,7 @@ impl UnloadedStream {
                     let is_counted = left(state, &own, states.get(consumer)).is_some();
                     !own.is_push() && !has_timer && is_counted
                 }
+                // Any other state must be the progress of a consumer.
                 None => states.contains_key(&[&name[..], b"."].concat()[..]),
             };
             if !rests {
@@ -114,6 +118,7 @@ impl UnloadedStream {
     }
 }
 
+/// Returns how many messages a consumer has yet to deliver, if that is known without reading them.
 /// `saved` is the consumer's progress.
 fn left(state: &LogState, config: &ConsumerConfig, saved: Option<&SavedState>) -> Option<u64> {
     match saved {

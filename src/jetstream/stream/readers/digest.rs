@@ -8,6 +8,7 @@ use crate::stream::{Request, Rest};
 use trunkline_base::budget::price;
 use trunkline_log::Lookup;
 
+/// A digest request in progress. `bytes` counts the message bytes digested so far.
 #[derive(Debug)]
 pub(in crate::stream) struct Digest {
     wanted: DigestRequest,
@@ -16,7 +17,8 @@ pub(in crate::stream) struct Digest {
     pub(in crate::stream) to: Box<[u8]>,
 }
 
-/// Limits on what one response covers, so that it arrives quickly even from a slow disk.
+/// Limits on the per-message digests, messages and bytes that one response covers, so that it
+/// arrives quickly even from a slow disk.
 const DETAILS_MAX: usize = 4096;
 const MESSAGES_MAX: u64 = 1 << 18;
 const BYTES_MAX: usize = 32 << 20;
@@ -48,6 +50,7 @@ impl Digest {
         Rest::Idle
     }
 
+    /// Digests messages until the response is full, the range ends, or the work budget runs out.
     fn read(&mut self, stream: &mut Reader<'_>) -> Result<Rest, ApiError> {
         let log = &mut *stream.log;
         let shown = &mut self.shown;

@@ -1,5 +1,5 @@
-//! Detects expired messages on a replica that may not remove them. *Hot path* of direct gets on
-//! followers.
+//! Detects expired messages on a replica that is not allowed to remove them. *Hot path* of direct
+//! gets on followers.
 //!
 //! Only a leader removes messages, so a partitioned replica hides the expired ones instead.
 
@@ -10,17 +10,17 @@ use crate::stream::timers::Lifetime;
 use std::fmt::Debug;
 use trunkline_log::Stored;
 
-/// Applies the rules of `retention` to individual messages.
+/// Applies the age and TTL rules of the module `retention` to individual messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::stream) struct Expiry {
-    /// `now` and `age_max` are in nanoseconds.
+    /// `now` and `max_age` are in nanoseconds.
     now: u64,
     age_max: Option<u64>,
     has_lifetimes: bool,
 }
 
 impl Expiry {
-    /// On a leader, the result hides nothing.
+    /// Returns the stream's current rules. On a leader, they treat no message as expired.
     #[inline]
     pub(in crate::stream) fn of(stream: &Core) -> Expiry {
         match stream.role {

@@ -23,7 +23,8 @@ pub(in crate::stream) enum Search {
     Last {
         filter: Filter,
         at: Listing,
-        /// For each slice, the subject with the newest message.
+        /// The candidates: from each slice (bounded step) of the search, the subject with the
+        /// newest message.
         subjects: Vec<SubjectId>,
         /// How many more times the search may restart because one of `subjects` lost its messages.
         restarts: u8,
@@ -39,6 +40,7 @@ impl Search {
             next => Some(filter(next)),
         };
         match (next, request.start_time) {
+            // A filter was given, but it is invalid.
             (Some(None), _) => return Search::Nothing,
             (next, Some(time)) => {
                 return Search::Since(next.flatten().unwrap_or_default(), nanos(time));
@@ -59,13 +61,14 @@ impl Search {
         }
     }
 
-    /// Whether the search paused in the index, rather than among the subjects.
+    /// Whether this search scans the message index, and may therefore wait for a disk read. The
+    /// other searches only pause while they list subjects.
     pub(super) fn is_in_index(&self) -> bool {
         matches!(self, Search::Next(..) | Search::Since(..))
     }
 
     /// Continues after the message `found`, if a later one would satisfy the request. Returns
-    /// whether it does.
+    /// whether the search continues.
     pub(super) fn pass(&mut self, found: Sequence) -> bool {
         let Search::Next(_, from) = self else {
             return false;
@@ -74,7 +77,8 @@ impl Search {
         true
     }
 
-    /// Does one slice of the search.
+    /// Does one slice of the search. `More(0)` means that it is unfinished and has no position to
+    /// report.
     pub(super) fn run(&mut self, log: &Log) -> Found {
         match self {
             Search::Since(filter, time) => match log.find_time(*time) {
@@ -142,7 +146,6 @@ pub(in crate::stream) struct Get {
     pub(in crate::stream) search: Search,
     pub(in crate::stream) no_headers: bool,
     pub(in crate::stream) to: Box<[u8]>,
-    /// The response type.
     pub(in crate::stream) answer: &'static str,
 }
 

@@ -28,9 +28,10 @@ pub(in crate::stream) struct Show {
     offset: usize,
     /// The walk over the subjects to count.
     walk: Option<SubjectWalk>,
-    /// The number of matching subjects.
+    /// The number of matching subjects found so far.
     total: usize,
-    /// The first matching subjects by name, as many as can precede or be on the page.
+    /// The first matching subjects in name order, with their message counts. At most `offset` plus
+    /// one page of them are kept.
     subjects: BTreeMap<String, u64>,
     /// How many of `subjects` have been skipped for the offset.
     skipped: usize,
@@ -49,12 +50,13 @@ const SHOWN_BYTES_MAX: usize = 8 << 20;
 const SUBJECTS_MAX: usize = 1 << 20;
 /// Maximum number of deleted sequences in a response. nats-server has no limit.
 const DELETED_MAX: usize = 1 << 20;
-/// The number of subjects or messages examined in one slice.
+/// The number of subjects or messages examined in one slice (a bounded amount of work).
 const STEPS: usize = 1024;
 
 impl Show {
     /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn give_up(&self, core: &mut Core) {
+        // `false`: the client gets the error for a request that changes nothing.
         core.give_up(&self.to, self.answer, false);
     }
 
@@ -89,7 +91,7 @@ impl Show {
         self.walk.is_some() || self.gaps_from.is_some()
     }
 
-    /// Does one slice of work. `has_change` says whether a job is still enforcing a new
+    /// Does one slice of work. `is_applying_config` says whether a job is still enforcing a new
     /// configuration.
     pub(in crate::stream) fn run(
         &mut self,
@@ -180,7 +182,8 @@ impl Show {
         from = from.max(state.first);
         for _ in 0..STEPS {
             let is_complete = self.deleted.len() as u64 >= state.deleted();
-            // Messages removed behind the search position leave gaps that it never finds.
+            // The count alone cannot end the search: a message removed behind the cursor leaves a
+            // gap that is never found. So also stop at the end of the stream.
             if is_complete || from > state.last || self.deleted.len() >= DELETED_MAX {
                 self.gaps_from = None;
                 return true;

@@ -26,9 +26,9 @@ pub(super) struct Reader<'a> {
     log: &'a mut Log,
     replies: &'a mut Replies,
     expiry: Expiry,
-    /// Whether this is the leader of a stream with consistent reads. A removal that is never
-    /// committed could hide a message, so no direct get is answered until all earlier changes are
-    /// committed.
+    /// Whether this is the leader of a stream with consistent reads. A get could otherwise miss a
+    /// message because of a removal that is later rolled back, so no direct get is answered until
+    /// all earlier changes are committed.
     awaits_all: bool,
 }
 
@@ -44,8 +44,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns why a search ended without a result. Returns `None` if the reads that it waits for
-    /// fail, in which case the client is notified and may retry.
+    /// Returns the status of an unfinished search: more work, or waiting for a read. Returns `None`
+    /// if the index reads are failing. The caller then notifies the client, which may retry.
     fn rest_of_search(&self) -> Option<Rest> {
         match Rest::of_search(self.log) {
             Rest::Reading if self.log.files().index_has_failed() => None,

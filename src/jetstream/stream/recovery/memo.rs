@@ -2,17 +2,18 @@
 //! need not read them. It has the IDs in the duplicate window, the TTLs and the schedules. *Control
 //! path.*
 //!
-//! Each part starts with its section byte. Numbers are 8 bytes wide.
+//! The memo is written in parts. Each part starts with its section byte. Numbers are 8 bytes wide.
 //!
 //! | section | contents of each part |
 //! |---|---|
 //! | keys | the keys of the ID hashes; then two flags, 1 if TTLs or schedules may be missing |
-//! | ids | one run of IDs |
-//! | ends | sequences, each with the message's expiry time |
-//! | endless | sequences, each with 0 |
+//! | ids | one run (group) of IDs |
+//! | expiries | sequences, each with the message's expiry time |
+//! | non-expiring | sequences, each with 0 |
 //! | schedules | sequences, each with the time at which the message is due |
 //!
-//! The parts are written in different turns, and messages may have been removed since.
+//! The stream keeps running between writing two parts, so a part may name messages that have since
+//! been removed.
 
 use crate::stream::Rest;
 use crate::stream::admission::{Admission, MessageIds};
@@ -31,7 +32,7 @@ const SCHEDULES: u8 = 4;
 
 const PAIRS_PER_PART: usize = 1024;
 
-/// Appends the next part, if there is one. `lacks` comes from [`Timers::lacks`].
+/// Appends the next part, if there is one. `missing_flags` comes from [`Timers::lacks`].
 pub(in crate::stream) fn write(
     ids: &MessageIds,
     timers: &Timers,
@@ -98,7 +99,8 @@ pub(in crate::stream) struct MemoReader {
     memo: Memo,
     /// The remaining schedules of the current part.
     schedules: VecDeque<(Sequence, u64)>,
-    /// Counts the later messages on the first schedule's subject.
+    /// The cursor for counting the messages that are newer than the memo, on the subject of the
+    /// first of `schedules`.
     later: Option<Count>,
 }
 
@@ -128,7 +130,7 @@ impl MemoReader {
         self.memo.next
     }
 
-    /// Does one slice of loading. Returns [`Rest::Idle`] when finished.
+    /// Does one slice (a bounded amount) of loading. Returns [`SliceStatus::Idle`] when finished.
     pub(in crate::stream) fn run(&mut self, stream: &mut Core, admission: &mut Admission) -> Rest {
         let slice = stream.log.slice();
         while !stream.log.meter.has_reached(slice) {
@@ -167,8 +169,8 @@ impl MemoReader {
         }
     }
 
-    /// Reads a scheduled message and resumes its schedule, which later messages on its subject may
-    /// have ended.
+    /// Reads a scheduled message and resumes its schedule, unless later messages on its subject
+    /// have ended it.
     fn resume_schedule(&mut self, stream: &mut Core, sequence: Sequence, due: u64) -> Rest {
         let log = &mut stream.log;
         log.meter.count(price::LOOK_UP);

@@ -1,8 +1,9 @@
 //! Rebuilds the state that a stream needs after a restart before it accepts messages: the IDs in
 //! the duplicate window, the TTLs and the schedules. *Control path.*
 //!
-//! They come from the checkpoint (`memo.rs`), and from the headers of the messages after it. Then
-//! the consumers count their messages. Long counts continue while the stream is running.
+//! They come from the memo (a summary stored in the checkpoint, see `memo.rs`), and from the
+//! headers of the messages after it. Then the consumers count their backlogs. A count that takes
+//! long continues after the stream has started serving.
 
 mod memo;
 
@@ -25,15 +26,17 @@ pub(super) struct Recovery {
     unknown_from: Sequence,
     /// The start time of the duplicate window.
     window_start: u64,
-    /// The next message to examine, and the first one in the duplicate window, once that is found.
+    /// The next sequence to examine, and the first sequence in the duplicate window. `None` until
+    /// the latter is found.
     place: Option<(Sequence, Sequence)>,
     /// The consumers that have not counted their messages yet.
     consumers: Vec<Box<str>>,
     counting_slices: u32,
 }
 
-/// Maximum number of slices that the stream waits for counts, about 20 ms. The monitor does not
-/// wait for them, so it reports too few messages while a count is running.
+/// Maximum number of slices (bounded steps of work) that the stream waits for counts, about 20 ms.
+/// The monitoring endpoints do not wait for counts, so they report too few messages while a count
+/// is running.
 const COUNTING_SLICES_MAX: u32 = 128;
 
 impl Recovery {
@@ -59,6 +62,8 @@ impl Recovery {
             (stream.timers, next) = (Timers::default(), stream.state().first);
         }
         Recovery {
+            // `Sequence::MAX` means that nothing is read: no IDs, and no messages at all unless the
+            // stream allows schedules.
             place: Some((next, Sequence::MAX)),
             ..Recovery::new(stream, admission)
         }
@@ -77,7 +82,7 @@ impl Recovery {
         }
     }
 
-    /// Computes the initial `place`. Returns `None` while an index is being read.
+    /// Computes the initial `position`. Returns `None` while an index is being read.
     fn first_place(&self, stream: &Core) -> Option<(Sequence, Sequence)> {
         let state = stream.state();
         let config = &stream.config;

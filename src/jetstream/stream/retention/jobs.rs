@@ -30,7 +30,8 @@ pub(in crate::stream) fn purge_for(
         subject => filter(subject),
     };
     let to = (request.reply.into(), request.call.answer);
-    // An invalid subject matches no message, and neither does a purge before sequence 1.
+    // An invalid subject must match no message. Emulate that with a purge of everything before
+    // sequence 1, which removes nothing.
     let (filter, sequence) = match filter {
         Some(filter) => (filter, options.sequence),
         None => (Filter::all(), 1),
@@ -52,7 +53,6 @@ pub(in crate::stream) struct Delete {
     sequence: Sequence,
     how: Removal,
     to: Box<[u8]>,
-    /// The response type.
     answer: &'static str,
     event: Event,
 }
@@ -60,6 +60,7 @@ pub(in crate::stream) struct Delete {
 impl Delete {
     /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn give_up(&self, core: &mut Core) {
+        // `true`: a deletion is a change, so its outcome is reported as unknown.
         core.give_up(&self.to, self.answer, true);
     }
 

@@ -19,10 +19,11 @@ pub(super) use jobs::{Delete, TrimSubjects, purge_for};
 /// The progress of enforcing `max_age`.
 #[derive(Debug, Default)]
 pub(super) struct Ageing {
-    /// All messages before this sequence either never expire or are spared.
+    /// All messages before this sequence either never expire or are spared, as the last message of
+    /// their subject.
     from: Sequence,
-    /// The first message at or after `from` and its timestamp, as last seen. With this cache, its
-    /// index entry need not stay in memory.
+    /// The first message at or after `scan_from` and its timestamp, as last seen. With this cache,
+    /// its index entry need not stay in memory.
     first: Option<(Sequence, u64)>,
     /// Whether the next message to expire is being read from disk.
     is_reading: bool,
@@ -133,7 +134,7 @@ impl Ageing {
         Ok(self.first)
     }
 
-    /// Returns a lower bound on the timestamp of the message that `first` returns.
+    /// Returns a lower bound on the timestamp of the message that `first_candidate` returns.
     fn first_time(&self, log: &Log) -> Option<u64> {
         let state = log.state();
         if self.from <= state.first {
@@ -144,6 +145,7 @@ impl Ageing {
     }
 }
 
+/// Whether `keeps_last` exempts this message from `max_age`, because it is the last of its subject.
 fn is_spared(stream: &Core, sequence: Sequence) -> Result<bool, Unread> {
     if !stream.keeps_last {
         return Ok(false);

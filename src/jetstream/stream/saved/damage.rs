@@ -1,14 +1,14 @@
 //! How a stream copes when corruption has destroyed records of its configuration or its consumers.
 //! *Control path.*
 //!
-//! - A configuration that may be outdated is *unconfirmed*. The stream works, but no limit, age or
-//!   interest removes a message until a user updates it.
+//! - A configuration that may be outdated is *unconfirmed*. The stream works, but limits and
+//!   retention remove no message until a user updates the stream.
 //! - A consumer that has lost a record is *offline* until a user recreates or deletes it. An
 //!   interest stream keeps all messages in the meantime.
 //! - A consumer that may have lost a record resumes at a position where it skips no message.
 //!
-//! None of this is persisted at startup, so repairing the files undoes it. It is only saved with
-//! the stream's configuration when the corrupt files are about to be deleted.
+//! None of this is persisted at startup, so repairing the files undoes it. The damage is only saved
+//! with the stream's configuration when the corrupt files are about to be deleted.
 
 use super::STREAM;
 use crate::advisory::Loss;
@@ -25,8 +25,9 @@ use trunkline_log::{Doubt, FileOffset, Report, SavedState};
 pub(in crate::stream) struct Damage {
     pub(in crate::stream) is_unconfirmed: bool,
     pub(in crate::stream) offline_consumers: BTreeSet<String>,
-    /// The offline consumers that this release took offline. An earlier release also does so to an
-    /// intact consumer with per-key ordering, whose records it cannot read.
+    /// The offline consumers that are known to be damaged, because this release took them offline.
+    /// An earlier release also takes an intact consumer offline if it has per-key ordering, because
+    /// that release cannot read its records.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(in crate::stream) proven_damaged: BTreeSet<String>,
     /// Release 0.5 stores its last loss here. A leader moves it to the list of losses.
@@ -61,7 +62,8 @@ impl Damage {
 
     /// Adds the corruption found while opening the log.
     pub(in crate::stream) fn add(&mut self, report: &Report, retention: Retention) {
-        // A gap before the configuration's record may have held all the records of a consumer.
+        // A gap (an unreadable part of the log) may have held all the records of a consumer, even
+        // if the stream's configuration was written after it.
         let is_new = |gap| !self.confirmed_gaps.contains(gap);
         let may_lack_consumer = retention == Retention::Interest && report.gaps.iter().any(is_new);
         self.is_unconfirmed |= report.doubts.contains_key(STREAM) || may_lack_consumer;
@@ -71,9 +73,9 @@ impl Damage {
 /// Returns a consumer's progress, and whether that is older than its last record. Returns `None` if
 /// it is unreadable.
 ///
-/// Only the delta that records a delivery says that the message awaits its ack. The deltas after a
-/// gap are therefore only used if everything that may have been delivered in the gap is
-/// acknowledged.
+/// Progress is stored as a full value followed by deltas. If the delta for a delivery is lost in a
+/// gap, nothing else shows that the message awaits its ack. The deltas after a gap are therefore
+/// only used if everything that may have been delivered in the gap is acknowledged.
 pub(in crate::stream) fn safe_progress(
     saved: &SavedState,
     doubt: Option<Doubt>,
@@ -90,6 +92,8 @@ pub(in crate::stream) fn safe_progress(
         None => Some((whole, false)),
         Some(Doubt::Lost) => None,
         Some(Doubt::Gaps { first, last }) => {
+            // `first` and `last` are the indices in `saved.changes` at which the first and the last
+            // gap lie.
             let is_whole = first == saved.changes.len()
                 || last < saved.changes.len() && whole.has_settled(&after(last + 1)?);
             if is_whole {

@@ -7,13 +7,14 @@
 //! | `.losses` | the list of its losses |
 //! | `.ledger`, `.ledger.c` | the lost work of the stream, or of its consumer `c` |
 //! | `.erased` | erasures that the archive has yet to apply |
-//! | `.work.` and more | a leader's [`work`] in progress |
-//! | `.` and another word | a state of the stream's service |
+//! | `.work.*` | a leader's [`work`] in progress |
+//! | any other `.NAME` | a state of the stream's service |
 //! | `c.` | the configuration of the consumer `c` |
 //! | `c` | its progress, which the consumer itself writes |
 //!
-//! Consumer names never contain a dot. A replica's log also has its own states, `.mark` and
-//! `.loss`.
+//! Lost work is the count of messages that were dropped unprocessed. A service, such as the MQTT
+//! session store, keeps its data in the stream. Consumer names never contain a dot. A replica's log
+//! also has its own states, `.mark` and `.loss`.
 
 mod damage;
 pub(super) mod work;
@@ -32,6 +33,8 @@ use trunkline_log::{CONFIG_STATE, Log, MARK_STATE, SavedState};
 pub(super) use damage::{Damage, safe_progress};
 
 /// A configuration, with the creation time of its stream or consumer.
+///
+/// The value of the states `.` and `c.`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Created<T> {
@@ -56,8 +59,8 @@ pub(super) const STREAM: &[u8] = CONFIG_STATE;
 
 /// Counts the consumers in `states` that appear in lists, which omit those of mirrors and sources.
 pub(super) fn listed_consumers(states: &BTreeMap<Box<[u8]>, SavedState>) -> usize {
-    // Parsing all configurations would take too long. This search is safe, because quotes inside
-    // strings are escaped.
+    // Parsing all configurations would take too long. The substring search cannot match inside a
+    // string value, because quotes inside strings are escaped.
     let direct = memchr::memmem::Finder::new(br#""direct":true"#);
     let is_config = |name: &[u8]| name.ends_with(b".") && consumer_of(name).is_some();
     let configs = states.iter().filter(|(name, _)| is_config(name));
@@ -75,7 +78,9 @@ pub(super) fn consumers_after<'a>(
     let configs = later.filter(|(state, _)| state.ends_with(b"."));
     let names = configs.filter_map(|(state, _)| consumer_of(state));
     let mut names: Vec<&str> = names.filter(|it| *it > after).take(max).collect();
-    // The state `a.` sorts after `a-b.`, but the name `a` sorts before `a-b`.
+    // States and names sort differently: the state `a.` sorts after `a-b.`, but the name `a` sorts
+    // before `a-b`. So the scan may have missed consumers whose names are prefixes of the last name
+    // found.
     let last = names.last().copied().unwrap_or_default();
     let beginnings = last.char_indices().map(|(end, _)| &last[..end]);
     names.extend(beginnings.filter(|it| *it > after && states.contains_key(&config_of(it)[..])));
@@ -133,7 +138,7 @@ pub(crate) fn save_as_single(log: &mut Log) -> bool {
     true
 }
 
-/// Marks the stream in a log as never having been in a cluster. It keeps its replica count.
+/// Marks the stream in a log as never having been in a cluster. The stream keeps its replica count.
 pub fn save_for_adoption(log: &mut Log) {
     let own = log
         .states()

@@ -1,8 +1,9 @@
-//! The states in which a leader saves work in progress, so that the next leader can finish it.
+//! The states (named values in the log) in which a leader saves work in progress, so that the next
+//! leader can finish it.
 //!
 //! | name | exists while |
 //! |---|---|
-//! | `.work.batch.` and an ID | that fast batch is open, in a replicated stream |
+//! | `.work.batch.ID` | that fast batch is open, in a replicated stream |
 //! | `.work.schedules` | schedules are overdue |
 //! | `.work.removals` | the removals of a committed change wait for an unreadable index |
 //! | `.work.witnesses` | absent voters can still disprove a possible loss |

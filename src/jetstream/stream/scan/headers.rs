@@ -17,7 +17,8 @@ pub(in crate::stream) struct MessageHeaders {
 /// `None` at the end of the log.
 ///
 /// # Errors
-/// Returns why the caller must retry later.
+/// Returns `More` if the work budget ran out, or `Reading` if a disk read is pending. The caller
+/// must retry later.
 pub(in crate::stream) fn next_with_headers_from(
     log: &mut Log,
     from: &mut Sequence,
@@ -33,7 +34,7 @@ pub(in crate::stream) fn next_with_headers_from(
     let (subject, headers, time) = match log.get(sequence) {
         Lookup::Ready(own) => (own.subject.to_vec(), own.headers().to_vec(), own.time),
         Lookup::Reading => return Err(Rest::Reading),
-        // The log itself reports the corruption.
+        // Treat an unreadable message as having no headers. The log itself reports the corruption.
         Lookup::Damaged | Lookup::Gone => (Vec::new(), Vec::new(), 0),
     };
     let steps = price::LOOK_UP + headers.len() / price::COPIED;

@@ -1,4 +1,5 @@
-//! Helpers for work on the log that takes several slices, or waits for reads.
+//! Helpers for work on the log that takes several slices (bounded amounts of work), or waits for
+//! disk reads.
 
 mod headers;
 mod subjects;
@@ -20,7 +21,8 @@ pub(super) fn need_entry(log: &Log, sequence: Sequence) -> Result<(), Unread> {
     log.is_indexed(sequence).then_some(()).ok_or(Unread)
 }
 
-/// Bounds a loop to a number of iterations, or fewer if they are expensive.
+/// Limits a loop to a number of iterations. The loop ends earlier if the slice's work limit is
+/// reached.
 #[derive(Debug)]
 pub(super) struct Slice {
     rounds_left: usize,

@@ -1,4 +1,5 @@
-//! Iterates over a stream's subjects across several slices. *Control path.*
+//! Iterates over a stream's subjects across several slices (bounded amounts of work). *Control
+//! path.*
 //!
 //! Between two slices, a subject may lose its last message, and its ID may be reused for another
 //! subject.
@@ -23,7 +24,7 @@ pub(in crate::stream) struct SubjectWalk {
 pub(in crate::stream) enum Walked {
     /// The walk stays at this subject until [`SubjectWalk::pass`], or until the subject disappears.
     At(SubjectId, SubjectState),
-    /// Call `step` again.
+    /// No subject is available yet. Call `step` again.
     Searching,
     End,
 }
@@ -76,7 +77,8 @@ impl SubjectWalk {
     }
 }
 
-/// Whether a subject ID found in an earlier slice still matches. It may have been reused since.
+/// Whether the subject with this ID still matches `filter`. The ID was found in an earlier slice,
+/// and may since have been reused for another subject.
 pub(in crate::stream) fn still_matches(id: SubjectId, filter: &Filter, log: &Log) -> bool {
     let mut name = Vec::new();
     log.subject_name(id, &mut name);

@@ -1,4 +1,5 @@
-//! The parts of its stream that a service may use during a call. *Hot path* of services.
+//! The parts of its stream that a service may use during a call. A service, such as the MQTT
+//! session store, is a state machine that keeps its data in a stream's log. *Hot path* of services.
 
 use crate::api::Server;
 use crate::config::StreamConfig;
@@ -14,8 +15,8 @@ use trunkline_api::ledger::Cause;
 use trunkline_base::secrets::Secrets;
 use trunkline_log::{Log, Lookup, NewMessage, Removal, Sequence, Storage};
 
-/// Publishes a message, given as subject, reply, headers and payload, once the log is durable up to
-/// its current end.
+/// Publishes a message, given as subject, reply, headers and payload, once all changes made to the
+/// log so far are durable.
 pub type Publish<'a> = &'a mut dyn FnMut(&Log, [&[u8]; 4]);
 
 /// A stream as its service sees it during one call.
@@ -66,6 +67,7 @@ impl fmt::Debug for ServiceContext<'_> {
 #[derive(Debug)]
 pub struct ServiceLog<'a> {
     pub(super) log: &'a mut Log,
+    /// The components to notify of changes. `None` only for a log without a stream.
     pub(super) observers: Option<(&'a mut Consumers, &'a mut Timers, &'a mut Ledger)>,
 }
 
@@ -87,7 +89,8 @@ impl<'a> ServiceLog<'a> {
         }
     }
 
-    /// Removes a message if it exists, and notifies consumers and timers. It must be indexed.
+    /// Removes a message if it exists, and notifies consumers and timers. The message's index entry
+    /// must be in memory.
     #[inline]
     pub fn remove(&mut self, sequence: Sequence, time: Moment) {
         let Some(observed) = self.observed() else {

@@ -1,8 +1,9 @@
 //! The interface for services: state machines that keep their data in a stream's log, and run on
-//! that stream's leader. *Hot path* of their clients.
+//! that stream's leader. The MQTT session store is an example. *Hot path* of their clients.
 //!
-//! A shard registers each kind of service as a [`ServiceFactory`]. A stream that a factory claims
-//! gets a [`Service`] when it is opened. All other streams only pay for a check for `None`.
+//! A shard registers each kind of service as a [`ServiceFactory`]. When a stream is opened, it gets
+//! a [`Service`] if a factory claims its name. For all other streams, the only cost is a check for
+//! `None`.
 //!
 //! | file | contents |
 //! |---|---|
@@ -33,15 +34,15 @@ pub use running::ServiceRunner;
 
 /// A state machine that runs on the log of one stream.
 pub trait Service: Any + Debug + Send {
-    /// Does one slice of work. The first call, and the first after [`Service::stop`], starts the
-    /// service from the log. Only this method may remove messages.
+    /// Does one slice (a bounded amount) of work. The first call, and the first after
+    /// [`Service::stop`], starts the service from the log. Only this method may remove messages.
     fn run(&mut self, account: &str, context: ServiceContext<'_>) -> Rest;
 
     /// Panics if the service's state is inconsistent. The simulators call this after each step.
     fn check_invariants(&self) {}
 
-    /// Handles a message from one of the service's subscriptions. The host runs the stream
-    /// afterwards.
+    /// Handles a message from one of the service's subscriptions. The host (the code that runs the
+    /// stream on a shard) runs the stream afterwards.
     fn handle_message(
         &mut self,
         subscription: ServiceSubscription,
@@ -104,7 +105,7 @@ pub struct ServiceSubscription {
 /// The kind of messages that a subscription receives, which determines how the host treats them.
 ///
 /// A busy host rejects `Frames` and `Copies` with a status. It silently drops all others, because
-/// their senders would mistake a status for success, and retry after a timeout anyway.
+/// their senders would mistake a status for success. Those senders retry after a timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Traffic {
     /// Input that the service queues until it runs.

@@ -1,4 +1,5 @@
-//! The registry of the kinds of service that a server has. *Control path.*
+//! The registry of the kinds of service that a server has. A service, such as the MQTT session
+//! store, is a state machine that keeps its data in a stream's log. *Control path.*
 
 use super::Service;
 use crate::api::Server;
@@ -15,7 +16,7 @@ pub trait ServiceFactory: Debug + Sync {
     /// streams.
     fn claims(&self, stream: &str) -> bool;
 
-    /// Creates the service for a claimed stream. It does nothing until it is run.
+    /// Creates the service for a claimed stream. The service does nothing until it is run.
     fn create(&self, stream: &str) -> Box<dyn Service>;
 
     /// Returns `None` if the service keeps no states in the log.
@@ -23,7 +24,8 @@ pub trait ServiceFactory: Debug + Sync {
         None
     }
 
-    /// Creates the founder for an account, if the service must start before any client requests it.
+    /// Creates the account's founder (the task that creates the service's stream), if the service
+    /// must start before any client requests it.
     fn founder(
         &self,
         _account: &str,
@@ -39,16 +41,17 @@ pub trait ServiceFactory: Debug + Sync {
 pub struct StateFormat {
     /// Whether a state with this name belongs to the service.
     pub has_name: fn(&[u8]) -> bool,
-    /// Whether the state could be parsed at startup.
+    /// Whether startup would be able to parse the state.
     pub is_readable: fn(&SavedState) -> bool,
     /// What to call such a state in a note for the operator, as in "LOST: the session".
     pub noun: &'static str,
-    /// Completes the sentence about a state that a repair has rolled back.
+    /// The rest of the operator's note about a state that a repair has rolled back. It follows the
+    /// noun and the state's name.
     pub if_set_back: &'static str,
 }
 
-/// Creates a service's stream if it is missing. It runs on every server, on the shard of the
-/// account's front.
+/// Creates a service's stream if it is missing. A founder runs on every server, on the shard that
+/// handles the account's API requests.
 pub trait Founder: Debug + Send {
     /// Returns the subject on which the founder receives its responses.
     fn inbox(&self) -> &str;

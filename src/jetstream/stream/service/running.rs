@@ -1,4 +1,5 @@
-//! A stream's calls into its service. *Hot path* of services.
+//! A stream's calls into its service (a state machine, such as the MQTT session store, that keeps
+//! its data in the stream's log). *Hot path* of services.
 
 use super::{Service, ServiceContext, ServiceLog, ServiceSubscription};
 use crate::consumer::{Interest, Moment};
@@ -7,7 +8,8 @@ use crate::stream::{Publication, Quota, Rest};
 use std::fmt::Debug;
 use trunkline_log::Log;
 
-/// The interface through which the host drives a stream's service.
+/// The interface through which the host, which runs the stream on a shard, drives a stream's
+/// service.
 #[derive(Debug)]
 pub struct ServiceRunner<'a> {
     core: &'a mut Core,
@@ -23,7 +25,8 @@ impl<'a> ServiceRunner<'a> {
         ServiceRunner { core, service }
     }
 
-    /// Does one slice of the service's work. Call this only on a stream that is serving.
+    /// Does one slice (a bounded amount) of the service's work. Call this only on a stream that is
+    /// serving.
     pub fn run_service(
         &mut self,
         account: &str,

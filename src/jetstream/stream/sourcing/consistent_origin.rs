@@ -1,12 +1,13 @@
-//! How a mirror learns that its origin has consistent reads, in which case it must not serve the
-//! origin's direct gets. This file implements both sides. *Control path.*
+//! How a mirror learns that its origin (the stream that it copies) has consistent reads, in which
+//! case the mirror must not serve the origin's direct gets. This file implements both sides.
+//! *Control path.*
 //!
 //! There are three mechanisms. The first two use the subjects of the mirror's consumer, so they
 //! work across accounts.
 //!
 //! - A mirror that would serve gets says so in its request for a consumer. A consistent origin
-//!   rejects that, and the mirror retries without the header. The mirror thus knows before it has
-//!   caught up.
+//!   rejects that, and the mirror retries without the header. The mirror thus learns of the setting
+//!   before it has caught up and could start serving gets.
 //! - The setting may change while the consumer exists. A consistent origin therefore also sends a
 //!   *notice* to its mirrors about once per second, and a final one when the setting is turned off.
 //!   nats-server and earlier releases treat a notice as a heartbeat.
@@ -61,11 +62,12 @@ pub(super) fn is_refusal_of_mirror(error: &ApiError) -> bool {
 }
 
 impl Notices {
-    /// Does one slice of notifying a leader's mirrors. `state` is `None` while there is nothing to
-    /// send.
+    /// Does one slice (a bounded amount) of notifying the origin's mirrors. `sender_slot` is `None`
+    /// while there is nothing to send.
     pub(in crate::stream) fn run(state: &mut Option<Box<Notices>>, origin: &mut Core) -> Rest {
         let is_consistent = origin.has_consistent_reads;
         let now = origin.time.now;
+        // Start over if the setting has changed.
         state.take_if(|own| own.is_consistent != is_consistent);
         let own = state.get_or_insert_with(|| {
             if is_consistent {
@@ -96,13 +98,14 @@ impl Notices {
             }
         }
         own.due_at = now.after(NOTICE_EVERY);
+        // The notice that the setting is off is sent only once.
         state.take_if(|_| !is_consistent);
         Rest::Idle
     }
 }
 
-/// Whether a consumer may feed a mirror. A user-created feed consumer does not say which kind of
-/// stream it feeds.
+/// Whether a consumer may feed a mirror. A consumer that a user created for copying does not reveal
+/// whether it feeds a mirror or a source, so it counts too.
 fn may_feed_a_mirror(config: &ConsumerConfig) -> bool {
     let is_of_user = config.is_worker() && config.ack_policy == AckPolicy::FlowControl;
     !config.deliver_subject.is_empty()

@@ -1,8 +1,9 @@
-//! How a feed creates its consumer on the origin. *Control path.*
+//! How a feed creates its consumer on the origin. A feed copies messages from one origin, the
+//! upstream stream of a mirror or source. *Control path.*
 //!
 //! Subjects, names and settings match nats-server's, because permissions and exports refer to them.
 //! An older origin rejects the required API level, and the request is then retried with a lower
-//! one.
+//! level.
 
 use super::Sourcing;
 use super::consistent_origin::{ANSWERS_GETS, is_refusal_of_mirror};
@@ -125,10 +126,12 @@ impl Feed {
         }
     }
 
-    /// Counts the sequences after `position` and up to `passed` as skipped in the ledger. Returns
-    /// whether they are lost work, which requires that the feed `was_following` its origin.
+    /// Counts the sequences after `position` and up to `skipped_to` as skipped in the ledger.
+    /// Returns whether they count as lost. They do only if `was_following` is set: the feed was
+    /// already copying the origin when they disappeared.
     ///
-    /// With a filter, a gap does not reveal whether its messages were wanted.
+    /// With a filter, a gap does not reveal whether its messages were wanted, so nothing is
+    /// counted.
     #[cold]
     pub(super) fn count_skipped(
         &self,
@@ -152,7 +155,8 @@ impl Feed {
             return false;
         }
 
-        // For a bucket, the origin has merely overwritten those values.
+        // With a per-subject limit, as in a key-value bucket, a gap is no loss: the origin has
+        // merely overwritten those values.
         let is_loss = was_following && stream.config.max_msgs_per_subject <= 0;
         stream.ledger.skipped(count, is_loss, stream.time.wall);
         is_loss
@@ -186,7 +190,7 @@ impl Feed {
         config
             .metadata
             .extend(named.map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned())));
-        // The origin then checks that user's grants.
+        // Pass on the stream's owner, so that the origin checks that user's permissions.
         if let Some(owner) = stream.config.metadata.get(OWNER_KEY) {
             config.metadata.insert(OWNER_KEY.to_owned(), owner.clone());
         }
@@ -234,8 +238,9 @@ impl Sourcing {
                 deliver_subject.clone_from(&config.deliver_subject);
                 let mut request = format!("CONSUMER.CREATE.{origin}");
                 let filter = &config.filter_subject;
-                // An export may allow only this form of the subject. The origin rejects an invalid
-                // filter.
+                // Append the consumer name and the filter, because an export may allow only this
+                // form of the subject. An invalid filter is left out, and the origin rejects it in
+                // the body.
                 let is_pattern = Pattern::new(filter.as_bytes()).is_some()
                     && !has_white_space(filter.as_bytes());
                 if is_pattern && filter.len() <= FILTER_BYTES_MAX {
@@ -390,7 +395,8 @@ impl Sourcing {
         // Other attempts of the same request would get the same rejection.
         self.disconnect(id);
         let feed = self.feed(id);
-        // The origin may limit a consumer's inactive threshold.
+        // Reset the latency, because it lengthens the requested inactive threshold, which the
+        // origin may limit.
         feed.answer_took = Duration::ZERO;
         let is = |other: ApiError| error.err_code == other.err_code;
         let is_another = is(errors::STREAM_IDENTITY_MISMATCH);
@@ -436,7 +442,7 @@ impl Sourcing {
         self.effects.push_back(StreamEffect::Warn(text));
     }
 
-    /// Positions the feed, given that the origin has nothing for it up to `passed`.
+    /// Advances the feed's position to `skipped_to`, up to which the origin has no messages for it.
     fn place(&mut self, stream: &mut Core, id: FeedId, passed: Sequence, identity: &[u8]) {
         if self.feed(id).is_mirror {
             self.count_missed(stream, id, passed);
@@ -461,7 +467,7 @@ impl Sourcing {
         }
     }
 
-    /// Accounts for messages up to `passed` that the origin may have removed while the feed was
+    /// Accounts for messages up to `skipped_to` that the origin may have removed while the feed was
     /// disconnected.
     fn count_missed(&mut self, stream: &mut Core, id: FeedId, passed: Sequence) {
         let feed = &self.feeds[&id];
@@ -541,8 +547,8 @@ pub(super) fn is_token(text: &str) -> bool {
 }
 
 impl Feed {
-    /// Returns the deliver subject to subscribe to. A response cannot make the feed subscribe to
-    /// arbitrary subjects.
+    /// Returns the deliver subject to subscribe to. The subject is validated, so that a response
+    /// cannot make the feed subscribe to arbitrary subjects.
     fn subject_for(&self, answered: AnsweredConfig) -> Result<String, ApiError> {
         let subject = answered.deliver_subject;
         match &self.source.consumer {

@@ -1,7 +1,8 @@
-//! How a feed handles deliveries, heartbeats and flow control. *Hot path.*
+//! How a feed handles deliveries, heartbeats and flow control. A feed copies messages from one
+//! origin, the upstream stream of a mirror or source. *Hot path.*
 //!
-//! Invariant: they are handled in order. While the stream cannot accept a message, everything else
-//! queues behind it, so the origin gets no flow control response and soon stops sending.
+//! Invariant: all three are handled in order. While the stream cannot accept a message, everything
+//! else queues behind it, so the origin gets no flow control response and soon stops sending.
 
 use super::Sourcing;
 use super::feed::{Feed, Phase};
@@ -33,7 +34,7 @@ enum Outcome {
     Later(Option<ApiError>),
     /// Deliveries were lost, or the consumer has ended.
     Broken,
-    /// The origin has restarted, and this consumer cannot be used for the new history.
+    /// The origin has restarted empty and reuses its sequences, so this consumer cannot be used.
     Outdated,
 }
 
@@ -186,7 +187,8 @@ impl Sourcing {
             };
         }
         let reading = feed.reading();
-        // After a failover, a consumer may rewind. A redelivery has a new consumer sequence.
+        // Skip a message that is already stored. It arrives again if the consumer has rewound after
+        // a failover, or as a redelivery with a new consumer sequence.
         if sequence <= position && own <= reading.delivered + 1 {
             reading.delivered = own;
             return Outcome::Done;
@@ -205,8 +207,8 @@ impl Sourcing {
             Err(Declined::Refused(error)) => return Outcome::Later(Some(error)),
         }
         if sequence > position + 1 {
-            // The origin may have had gaps before the feed reached them. After a restart, only the
-            // timestamp of the message after the gap can tell.
+            // A gap is only a loss if it appeared while the feed was following the origin. After a
+            // restart, the only evidence for that is the timestamp of the message after the gap.
             let is_younger = Time::since_epoch(numbers.time) > intake.core.copying_since();
             let was_following =
                 feed.has_reached_end || (feed.is_mirror || feed.is_resumed) && is_younger;
@@ -251,7 +253,9 @@ impl Sourcing {
         let feed = self.feed(id);
         let delivered = feed.reading().delivered;
         let is_durable = feed.reading().is_durable;
-        // A durable consumer that has rewound may have a new history, which no ack must cover.
+        // A higher sequence means that deliveries were lost. A lower one means that a durable
+        // consumer has rewound. Its origin may then have restarted empty, and the feed must not
+        // acknowledge messages that it has not seen.
         if sent.is_some_and(|sent: u64| sent > delivered || sent < delivered && is_durable) {
             return Outcome::Broken;
         }
@@ -267,7 +271,8 @@ impl Sourcing {
             }
             return Outcome::Done;
         };
-        // A response that is waiting for the disk is not lost.
+        // The flow control response is still queued until the log is durable, so it has not been
+        // lost.
         if self.acks.iter().any(|(_, ask)| ask.to == question) {
             return Outcome::Done;
         }
@@ -286,6 +291,7 @@ impl Sourcing {
         // A client that can publish to the feed must not be able to redirect the response to
         // another subject.
         let is_question = to.starts_with(b"$JS.FC.") && !to.starts_with(b"$JS.FC.API.");
+        // At most four responses per feed are queued, on average.
         if !is_question || !is_publishable(to) || self.acks.len() > 4 * self.feeds.len() {
             return;
         }
@@ -305,7 +311,7 @@ impl Sourcing {
 }
 
 impl Feed {
-    /// Stores a delivery. `block` is a scratch buffer.
+    /// Stores a delivery. `header_buffer` is a scratch buffer.
     #[inline]
     fn store(
         &self,

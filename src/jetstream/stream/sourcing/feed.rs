@@ -1,8 +1,8 @@
-//! A feed: the state of copying from one origin.
+//! A feed: the state of copying from one origin (the upstream stream of a mirror or source).
 //!
 //! ```text
-//!             ask                  response
-//! Waiting ----------> Asking --------------------> Reading
+//!             request              response
+//! Waiting --------> Requesting ------------------> Reading
 //!  ^  ^                |  ^                         |  |
 //!  |  +----------------+  +-------------------------+  |
 //!  |   timeout or error    ephemeral consumer silent   |
@@ -31,7 +31,8 @@ pub(super) struct Feed {
     /// Whether another source has an origin of the same name. If so, the consumer's name is also
     /// derived from the feed's key.
     pub(super) is_namesake: bool,
-    /// The two parts of the feed's key. A sourced message's header has its sequence between them.
+    /// The two parts of the feed's key: `label` names the origin, and `selection` its filters. In a
+    /// message's `Nats-Stream-Source` header, the sequence stands between them.
     pub(super) label: String,
     pub(super) selection: String,
     pub(super) transforms: Vec<Transform>,
@@ -54,7 +55,8 @@ pub(super) struct Feed {
     pub(super) wake: Now,
     /// The number of attempts since the feed last made progress.
     pub(super) failures: u32,
-    /// The number of silences that a slow link may have caused, since the feed last caught up.
+    /// How often the consumer has gone silent, possibly because of a slow link, since the feed last
+    /// caught up.
     pub(super) silences: u32,
     /// The latency of the last response.
     pub(super) answer_took: Duration,
@@ -68,8 +70,8 @@ pub(super) struct Feed {
     /// Whether a source's position was restored after a restart or an election.
     pub(super) is_resumed: bool,
     pub(super) has_consistent_origin: bool,
-    /// Whether an origin with consistent reads has rejected the mirror. Until it has a consumer,
-    /// the mirror no longer offers to serve gets.
+    /// Whether an origin with consistent reads has rejected the mirror. If so, the mirror's further
+    /// requests for a consumer do not offer to serve direct gets.
     pub(super) is_refused_gets: bool,
 }
 
@@ -108,8 +110,8 @@ pub(super) struct Reading {
     pub(super) has_progressed: bool,
     /// The consumer sequence of the last delivery that was accepted.
     pub(super) delivered: u64,
-    /// The deliveries that the stream could not accept yet. `stuck_since` is when it last accepted
-    /// one of them.
+    /// The deliveries that the stream could not accept yet. `stuck_since` is when the queue last
+    /// made progress.
     pub(super) queue: Backlog,
     pub(super) stuck_since: Now,
     /// The outstanding flow control request, and since when heartbeats have been repeating it.
@@ -168,6 +170,7 @@ impl Feed {
         self.source == other.source && self.shares_consumer(other)
     }
 
+    /// Whether both feeds would use the same consumer name on the origin.
     pub(super) fn shares_consumer(&self, other: &Feed) -> bool {
         (self.is_mirror, self.is_namesake) == (other.is_mirror, other.is_namesake)
             && self.label == other.label
@@ -193,6 +196,7 @@ impl Feed {
         SourceInfo {
             lag: self.lag,
             sequence: if self.is_mirror { 0 } else { self.position },
+            // -1 means that there has been no contact.
             active: Nanos(self.heard_at.map_or(-1, silence)),
             error: self.error.clone(),
             ..SourceInfo::new(&self.source)

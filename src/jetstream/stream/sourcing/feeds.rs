@@ -1,5 +1,6 @@
-//! The interface through which a stream and its host drive the feeds. *Hot path* of mirrors and
-//! sources.
+//! The interface through which a stream and its host (which runs it on a shard) drive the feeds. A
+//! feed copies messages from one origin, the upstream stream of a mirror or source. *Hot path* of
+//! mirrors and sources.
 
 use super::Sourcing;
 use super::positions::Positions;
@@ -12,7 +13,7 @@ use std::fmt::Debug;
 use trunkline_base::clock::Now;
 use trunkline_log::SavedState;
 
-/// A stream's feeds, together with the intake that stores their messages.
+/// A stream's feeds, together with the publish path that stores their messages.
 #[derive(Debug)]
 pub struct Feeds<'a> {
     pub(super) sourcing: &'a mut Option<Box<Sourcing>>,
@@ -28,13 +29,14 @@ impl<'a> Feeds<'a> {
         Feeds { sourcing, intake }
     }
 
-    /// Does one slice of the feeds' work. The first call starts them.
+    /// Does one slice (a bounded amount) of the feeds' work. The first call starts them.
     pub fn run_feeds(&mut self, account: &str, quota: &Quota, time: Moment) -> Rest {
         if self.intake.core.role != Role::Leading || !self.intake.core.is_ready() {
             return Rest::Idle;
         }
         if self.intake.core.consumers.outputs.has_deliveries() {
-            // Deliveries must be sent first, because a new message may displace theirs.
+            // Deliveries must be sent first, because a new message may displace the messages that
+            // they refer to.
             return Rest::More;
         }
         self.intake.core.time = time;
@@ -79,7 +81,7 @@ impl<'a> Feeds<'a> {
         }
     }
 
-    /// Ends the feeds' subscriptions until the next [`Feeds::run_feeds`]. `is_for_good` means that
+    /// Ends the feeds' subscriptions until the next [`Feeds::run_feeds`]. `is_deleted` means that
     /// the stream is deleted, so its consumers on the origins are deleted too.
     pub fn stop_feeds(&mut self, is_for_good: bool) {
         if let Some(own) = self.sourcing {

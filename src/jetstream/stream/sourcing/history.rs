@@ -1,10 +1,11 @@
-//! How a feed detects that its origin has restarted empty. *Control path.*
+//! How a feed detects that its origin has restarted empty. A feed copies messages from one origin,
+//! the upstream stream of a mirror or source. *Control path.*
 //!
 //! Such an origin keeps its definition, and therefore its identity, but reuses its sequences.
-//! Timestamps in a stream never decrease, so a message that is newer than the last copied one, but
-//! has no higher sequence, belongs to a new history. A feed sends its [`Mark`] with each request,
-//! and Trunkline rejects a mark from an earlier history. With other origins, only the deliveries
-//! can reveal the restart.
+//! Timestamps in a stream never decrease. So if a message is newer than the last copied one but has
+//! no higher sequence, it belongs to a new history. A feed sends its [`CopyMark`] with each
+//! request, and Trunkline rejects a mark from an earlier history. If the origin is not on
+//! Trunkline, only the deliveries can reveal the restart.
 //!
 //! Invariant: a source only rewinds to messages that are newer than everything it has copied.
 
@@ -73,7 +74,8 @@ impl Mark {
     }
 
     /// Whether the origin has restarted since this mark, and has no message from before. An empty
-    /// mirror proves nothing, because it will copy the same messages again.
+    /// origin that is itself a mirror does not count as restarted, because it will copy the same
+    /// messages again.
     pub(in crate::stream) fn is_outdated_by(self, origin: &LogState, is_mirror: bool) -> bool {
         if origin.messages > 0 {
             return self.excludes(origin.first, origin.first_time);
@@ -103,8 +105,8 @@ impl Feed {
         })
     }
 
-    /// Whether a delivery belongs to a new history. A mirror that sends no acks just skips it,
-    /// because the origin may have been recreated.
+    /// Whether a delivery belongs to a new history. For a mirror with an ephemeral consumer, this
+    /// returns `false`: the origin may have been recreated, and the mirror just skips the delivery.
     #[cold]
     pub(super) fn meets_new_history(&mut self, stream: &Core, numbers: &DeliveryNumbers) -> bool {
         let sequence = numbers.stream_sequence;
@@ -144,7 +146,8 @@ impl Sourcing {
     }
 
     /// Rewinds a source to a delivery from a new history. Returns whether its consumer can continue
-    /// from there: a durable one resumed after its last ack, but any other has omitted messages.
+    /// from there. A durable consumer can, because it resumed after its last ack. An ephemeral one
+    /// has omitted messages, and must be replaced.
     #[cold]
     pub(super) fn go_back(&mut self, id: FeedId, numbers: &DeliveryNumbers) -> bool {
         let feed = self.feeds.get_mut(&id).expect("it reads");

@@ -1,9 +1,9 @@
 //! Mirrors and sources: how a stream copies the messages of other streams. *Hot path* of such
 //! streams.
 //!
-//! Each origin has a [`Feed`], which creates a push consumer on it through the API. The origin can
-//! therefore be in any account or domain, and on Trunkline or nats-server. The host executes each
-//! [`StreamEffect`].
+//! Each origin (a stream that is copied) has a [`Feed`], which creates a push consumer on the
+//! origin through the API. The origin can therefore be in any account or domain, and on Trunkline
+//! or nats-server. The host, which runs the stream on a shard, executes each [`StreamEffect`].
 //!
 //! | file | purpose |
 //! |---|---|
@@ -79,8 +79,8 @@ pub(super) struct Sourcing {
 /// The retry delay after the first failure. It doubles with each further one, up to the maximum.
 const RETRY_MIN: Duration = Duration::from_millis(125);
 const RETRY_MAX: Duration = Duration::from_secs(8);
-/// Maximum retry delay for a mirror that serves gets in place of a deleted origin. It must stop
-/// promptly when the origin is recreated.
+/// Maximum retry delay for a mirror that serves gets in place of a deleted origin. The mirror must
+/// stop serving them promptly when the origin is recreated.
 const RETRY_FOR_GONE_ORIGIN_MAX: Duration = Duration::from_millis(250);
 /// Maximum number of feed timers handled in one slice.
 const WAKES_PER_SLICE: usize = 32;
@@ -234,7 +234,7 @@ impl Sourcing {
         };
         let wait = (RETRY_MIN * (1 << feed.failures.min(8))).min(wait_max);
         feed.failures = feed.failures.saturating_add(1);
-        // Add jitter, so that the feeds of a hub do not all reconnect at once.
+        // Add up to 25 % of jitter, so that the feeds of a hub do not all reconnect at once.
         let spread = u32::try_from(stream.random.next_u64() % 64).unwrap_or(0);
         self.wake_at(id, stream.time.now.after(wait + wait / 256 * spread));
     }
@@ -257,8 +257,9 @@ impl Sourcing {
     }
 
     /// Decides whether a mirror serves its origin's direct gets, which it does once it has caught
-    /// up. On a standalone server that gains nothing as long as the origin exists. A mirror always
-    /// lags, so it does not serve gets if either stream has consistent reads.
+    /// up. On a standalone server, serving them for a local origin gains nothing, so the mirror
+    /// does so only while the origin is deleted. A mirror always lags, so it does not serve gets if
+    /// either stream has consistent reads.
     fn review_direct_gets(&mut self, stream: &Core) {
         self.had_consistent_reads = stream.has_consistent_reads;
         let is_wanted =
@@ -321,7 +322,8 @@ pub(super) fn origins_info(
     sourcing: Option<&Sourcing>,
     wall: u64,
 ) -> (Option<Box<SourceInfo>>, Vec<SourceInfo>) {
-    // The monitor calls this outside the stream's own turns.
+    // Monitoring calls this while the stream is not running, so `stream.time` may be stale. Advance
+    // it by the elapsed wall-clock time.
     let now = stream
         .time
         .now

@@ -1,15 +1,16 @@
-//! Stores the position of each source, as the log state [`POSITIONS`]. *Once per commit batch.*
+//! Stores the position of each source (the last sequence copied from its origin stream), as the log
+//! state [`POSITIONS`]. *Once per commit batch.*
 //!
 //! ```text
 //! value and change: for each source: key, position, identity of the origin
 //!                   and, if it has a mark: an empty key, its time, its sequence in decimal
 //! ```
 //!
-//! A mark is encoded like a source, so a release that does not know marks skips it, and drops it
-//! with its next change to that source.
+//! A mark identifies the last copied message. It is encoded like a source, so a release that does
+//! not know marks skips it, and drops it with its next change to that source.
 //!
 //! A later triple replaces an earlier one with the same key. Removed sources are kept, so a source
-//! that is added again copies nothing twice. As in nats-server, it only goes back to its
+//! that is added again copies nothing twice. As in nats-server, such a source only goes back to its
 //! `opt_start_seq` if the stream no longer has any of its messages.
 
 use super::feed::Feed;
@@ -34,7 +35,7 @@ pub(in crate::stream) const MARK_KEY: &str = "";
 
 #[derive(Debug, Default)]
 pub(super) struct Positions {
-    /// The positions of sources that have no feed, by key.
+    /// The positions of sources that currently have no feed (no running copy task), by key.
     retired: Saved,
     unnoted: Vec<FeedId>,
     /// Whether the log has a full value, to which deltas can be appended.
@@ -65,6 +66,7 @@ impl LearnedPositions {
 /// identity.
 fn source_of(block: &[u8]) -> Option<(String, Sequence, &str)> {
     let value = std::str::from_utf8(PublishHeaders::of(block).get(Name::Source)?).ok()?;
+    // The fields are: label, sequence, filters, destinations, original subject, identity.
     let words: Vec<&str> = value.splitn(7, ' ').collect();
     let [label, sequence, filters, destinations, rest @ ..] = &words[..] else {
         return None;
@@ -80,7 +82,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(2);
 /// Maximum number of removed sources whose positions are kept.
 const RETIRED_MAX: usize = 1024;
 
-/// Whether the state could be parsed at startup.
+/// Whether startup would be able to parse the state.
 pub(in crate::stream) fn are_positions(saved: &SavedState) -> bool {
     read(saved, &mut Saved::new()).is_some()
 }
@@ -165,7 +167,8 @@ impl Positions {
     }
 
     pub(super) fn retire(&mut self, feed: &Feed) {
-        // The feed's last change may not be saved yet.
+        // The feed's last change may not be saved yet, so force a write of the full value. Any id
+        // in `unsaved` triggers that write.
         self.has_value = false;
         self.unnoted.push(FeedId(0));
         if feed.is_placed() && self.retired.len() < RETIRED_MAX {
@@ -207,6 +210,7 @@ impl Sourcing {
         if own.retired.len() < LEARNED_MAX || own.retired.contains_key(&key) {
             own.retired.insert(key, (position, String::new(), None));
             if std::mem::replace(&mut own.has_value, false) || own.unnoted.is_empty() {
+                // Any id will do: a non-empty `unsaved` triggers the write of the full value.
                 own.unnoted.push(FeedId(0));
             }
         }
@@ -251,8 +255,8 @@ impl Sourcing {
 }
 
 impl Feeds<'_> {
-    /// Starts that search for each source that an update has re-added with a start sequence that it
-    /// had already passed.
+    /// Handles sources that an update has re-added, and whose saved position is already past their
+    /// `opt_start_seq`. For each, starts a search for messages that it copied earlier.
     pub(in crate::stream) fn review_added_sources(&mut self, old: &StreamConfig) {
         let Some(own) = self.sourcing else {
             return;

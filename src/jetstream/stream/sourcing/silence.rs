@@ -1,4 +1,5 @@
-//! What a feed does when its consumer goes silent. *Control path.*
+//! What a feed does when its consumer goes silent. A feed copies messages from one origin, the
+//! upstream stream of a mirror or source. *Control path.*
 //!
 //! On a slow link, heartbeats queue behind a large message, or behind the messages of other
 //! streams. A feed therefore cannot distinguish a lost consumer from a slow link, and a wrong guess
@@ -7,10 +8,11 @@
 //! - For an ephemeral consumer, the feed requests a replacement, and keeps reading in the meantime.
 //!   The response arrives after everything that is in transit. If a message from the old consumer
 //!   arrives first, that consumer is kept, and the new one expires without having sent anything.
-//! - A request would rewind a durable consumer to its last ack. Such a consumer resumes by itself
-//!   after an outage, so the feed only probes it, by requesting its info. Any response that arrives
-//!   while the consumer is still silent proves that nothing is in transit, and the request follows.
-//!   Exports and permissions may block probes, so the request also follows after a long timeout.
+//! - Requesting a replacement would rewind a durable consumer to its last ack. Such a consumer
+//!   resumes by itself after an outage, so the feed only probes it, by requesting its info. Any
+//!   response that arrives while the consumer is still silent proves that nothing is in transit,
+//!   and the feed then requests a replacement. Exports and permissions may block probes, so it also
+//!   does that after a long timeout.
 //! - Each silence that a slow link can explain doubles the timeout, until the feed has caught up.
 
 use super::Sourcing;
@@ -32,7 +34,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 const PROBED_QUIETLY_FOR: Duration = Duration::from_secs(10);
 /// The feed waits for a probe's response for this multiple of the silence timeout.
 const PROBED_SILENCES: u32 = 6;
-/// How often a message that the stream has not accepted is retried, and how long it is kept.
+/// How often a delivery that the stream has not accepted is retried. After `STUCK_TIMEOUT` without
+/// progress, the feed drops its queue and reconnects.
 pub(super) const TRY_EVERY: Duration = Duration::from_millis(100);
 const STUCK_MAX: Duration = Duration::from_secs(10);
 
@@ -100,8 +103,8 @@ impl Sourcing {
         self.wake_at(id, stream.time.now.after(PROBE_EVERY));
     }
 
-    /// Handles the response to a probe. Whatever it says, it arrived after everything that the
-    /// consumer had sent.
+    /// Handles the response to a probe. The content is irrelevant: its arrival proves that nothing
+    /// that the consumer sent earlier is still in transit.
     pub(super) fn handle_probe_response(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let now = stream.time.now;
@@ -124,7 +127,7 @@ impl Sourcing {
         }
     }
 
-    /// Keeps a silent consumer that has sent something again before it was replaced.
+    /// Keeps a consumer that was silent, but has sent something before its replacement arrived.
     #[cold]
     pub(super) fn keep_reading(&mut self, stream: &Core, id: FeedId) {
         self.end_request(id);

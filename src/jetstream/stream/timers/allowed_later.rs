@@ -1,10 +1,10 @@
 //! Finds the TTLs and schedules of messages that were stored before the stream allowed them.
 //! *Control path.*
 //!
-//! A mirror or source keeps a copied message's headers, whichever features it allows. When an
-//! update enables those features, the leader scans the headers of all messages while the stream is
-//! serving. A follower does so when it becomes leader, and a checkpoint records whether the scan is
-//! still outstanding.
+//! A mirror or source keeps a copied message's TTL and schedule headers, even if its own
+//! configuration does not allow those features. When an update enables those features, the leader
+//! scans the headers of all messages while the stream is serving. A follower does so when it
+//! becomes leader, and a checkpoint records whether the scan is still outstanding.
 
 use super::{Lifetime, Timers};
 use crate::config::StreamConfig;
@@ -14,7 +14,7 @@ use crate::stream::scan::next_with_headers_from;
 use std::fmt::Debug;
 use trunkline_log::{Log, Sequence};
 
-/// For each kind of timer, the first message that may have one of which the stream is unaware.
+/// For each kind of timer, the next message to scan. `None` if no scan is needed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::stream) struct Unknown {
     lifetimes: Option<Sequence>,
@@ -31,7 +31,8 @@ impl Timers {
         self.resume([!old.allow_msg_ttl, !keeps_schedules(old)], new);
     }
 
-    /// Returns whether the TTLs, and whether the schedules, of stored messages may be missing.
+    /// Returns two flags: whether the TTLs of stored messages may be missing, and whether their
+    /// schedules may be.
     pub(in crate::stream) fn lacks(&self, config: &StreamConfig) -> [bool; 2] {
         [
             !config.allow_msg_ttl || self.unknown.lifetimes.is_some(),
@@ -39,7 +40,8 @@ impl Timers {
         ]
     }
 
-    /// Schedules the scan for what [`Timers::lacks`] reported under an earlier configuration.
+    /// Requests a scan for the kinds of timer that [`Timers::needs_scan`] reported under an earlier
+    /// configuration.
     pub(in crate::stream) fn resume(&mut self, lacks: [bool; 2], config: &StreamConfig) {
         if lacks[0] && config.allow_msg_ttl {
             self.unknown.lifetimes = Some(0);
@@ -49,13 +51,14 @@ impl Timers {
         }
     }
 
-    /// Whether a message that is not scanned yet may have ended a schedule.
+    /// Whether the scan for schedules is unfinished. An unscanned message may have ended a known
+    /// schedule.
     #[inline]
     pub(in crate::stream) fn doubts_schedules(&self) -> bool {
         self.unknown.schedules.is_some()
     }
 
-    /// Does one slice of the scan for unknown timers.
+    /// Runs one slice (a bounded amount) of the scan.
     #[inline]
     pub(in crate::stream) fn find_unknown(&mut self, log: &mut Log, now: u64) -> Rest {
         let unknown = self.unknown;

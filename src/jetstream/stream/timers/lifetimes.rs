@@ -101,13 +101,13 @@ impl Lifetimes {
         self.endless.first().is_some_and(|first| *first <= last)
     }
 
-    /// Iterates over the messages up to `last` that have a TTL.
+    /// Iterates over the messages up to `last` that have a TTL, including `never`.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
         let endless = self.endless.range(..=last).copied();
         self.ends.up_to(last).chain(endless)
     }
 
-    /// Iterates over the messages in `first..=last` that have a TTL.
+    /// Iterates over the messages in `first..=last` that have a TTL, including `never`.
     pub(in crate::stream) fn between(
         &self,
         first: Sequence,

@@ -26,7 +26,8 @@ impl Timers {
         self.schedules.removed(sequence);
     }
 
-    /// Iterates over the messages up to `last` that have a timer. A message with two appears twice.
+    /// Iterates over the messages up to `last` that have a timer. A message with both a TTL and a
+    /// schedule appears twice.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
         self.lifetimes.up_to(last).chain(self.schedules.up_to(last))
     }

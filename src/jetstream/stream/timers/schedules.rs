@@ -11,19 +11,19 @@
 //!          v       each later message turns           v
 //!    +----------+  out to name a scheduler      +-----------+  `fire` sets the
 //!    | in doubt | ----------------------------> |   armed   | ---+ next time, or
-//!    +----------+      (`clear_doubt`)          +-----------+ <--+ a retry time
+//!    +----------+   (`mark_message_checked`)    +-----------+ <--+ a retry time
 //!          |                                          |
 //!          +-------------------> ended <--------------+
 //!               its message is removed, or a new message supersedes it
 //! ```
 //!
-//! An armed schedule is in `times`. One in doubt has `doubts > 0`, and does not fire. The last
-//! message that a schedule publishes has `Nats-Schedule-Next: purge`, which removes the schedule's
-//! own message.
+//! An armed schedule is in `times`. One in doubt has `unchecked_messages > 0`, and does not fire.
+//! The last message that a schedule publishes has `Nats-Schedule-Next: purge`, which removes the
+//! schedule's own message.
 //!
-//! Schedules fire in order of time and then sequence. Every schedule that was due before the
-//! stream's last message has fired, unless the state [`work::SCHEDULES`] records an earlier
-//! position.
+//! Schedules fire in order of time and then sequence. Recovery assumes that every schedule that was
+//! due before the stream's last message has fired, unless the state [`work::SCHEDULES`] records an
+//! earlier position.
 
 use super::lifetimes::Lifetime;
 use super::timetable::Timetable;
@@ -72,8 +72,8 @@ struct ScheduleEntry {
     subject: SubjectId,
     /// When the schedule is first due.
     first: u64,
-    /// After a restart, the number of later messages on its subject that are not yet known to name
-    /// a scheduler. The schedule is armed once this reaches zero.
+    /// After a restart, the number of later messages on its subject that are not yet known to have
+    /// a `Nats-Scheduler` header. The schedule is armed once this reaches zero.
     doubts: u64,
 }
 
@@ -88,7 +88,7 @@ pub(in crate::stream) struct Due {
 /// The delay before retrying a one-time schedule whose message the stream has rejected.
 const RETRY_NANOS: u64 = 10_000_000_000;
 
-/// The memory used by a schedule in `by_subject` and `known`.
+/// The memory used by a schedule in `by_subject` and `entries`.
 const KNOWN_BYTES: usize = 64;
 
 impl Schedules {
@@ -345,8 +345,8 @@ impl Schedules {
         }
     }
 
-    /// Ends the schedule for which the message `sequence` was the final one. A stream that was a
-    /// mirror or had sources may still hold the schedule's own message.
+    /// If the message `sequence` is the final one that a schedule published, ends that schedule. A
+    /// stream that was a mirror or had sources may still hold the schedule's own message.
     fn end_fired(&mut self, log: &Log, sequence: Sequence, publish_headers: &PublishHeaders<'_>) {
         let scheduler = publish_headers.ended_schedule();
         if let Some((subject, _)) = scheduler.and_then(|name| log.subject(name))
@@ -421,16 +421,18 @@ impl Schedules {
         }
     }
 
-    /// During recovery, returns the time from which this message's schedule has not fired.
+    /// During recovery, returns the earliest time at which this message's schedule may have an
+    /// occurrence that has not fired.
     fn missed_from(&mut self, log: &Log, sequence: Sequence) -> u64 {
         let all = (log.state().last_time, Sequence::MAX);
         self.run_up_to = work::get(log, work::SCHEDULES).map_or(all, |saved| all.min(saved));
         let (time, last) = self.run_up_to;
+        // At `time` itself, the schedules up to that sequence have already fired.
         time.saturating_add((sequence <= last).into())
     }
 
-    /// Saves how far the schedules have fired, as long as the stream's last message does not imply
-    /// it.
+    /// Saves `fired_up_to` while schedules are overdue. Otherwise the time of the stream's last
+    /// message implies it, and the saved state is removed.
     pub(in crate::stream) fn save_backlog(&self, log: &mut Log) {
         if self.times.due(log.state().last_time).is_some() {
             work::put(log, work::SCHEDULES, &self.run_up_to);
@@ -464,8 +466,8 @@ impl Schedules {
             let later = if log.first_of(subject) == Some(sequence) {
                 state.count - 1
             } else {
-                // The server stopped during the message's rollup, so the count includes earlier
-                // messages.
+                // The server stopped during this message's rollup, so the subject's count includes
+                // earlier messages. It is only known whether a later one exists.
                 u64::from(state.last != sequence)
             };
             return self.add(log, sequence, subject, block, [time, missed_from], later);
@@ -500,7 +502,8 @@ impl Schedules {
     }
 
     /// Advances a due schedule to its next occurrence, and returns the message to publish now. If
-    /// there is no content, this occurrence is skipped, and a one-time schedule is retried.
+    /// the content to publish is unreadable, this occurrence is skipped, and a one-time schedule is
+    /// retried.
     pub(in crate::stream) fn fire(
         &mut self,
         log: &mut Log,

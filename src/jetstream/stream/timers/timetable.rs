@@ -10,7 +10,7 @@ pub(super) struct Timetable {
     by_time: BTreeSet<(u64, Sequence)>,
 }
 
-/// The memory used by a message in both trees, whose nodes are about half full.
+/// The total memory that one message uses in the two trees, whose nodes are about half full.
 const MESSAGE_BYTES: usize = 64;
 
 impl Timetable {

@@ -2,8 +2,8 @@
 //! path.*
 //!
 //! The stream keeps changing while the request searches for its subjects and reads their messages.
-//! The point is therefore the end of the search, and from then on a view retains the messages that
-//! get replaced.
+//! The response therefore reflects the stream as of the end of the search. From then on, a view (a
+//! handle that keeps removed messages readable) retains the messages that get replaced.
 //!
 //! Invariant: unless the request specifies an earlier point, a response that ends with `EOB` omits
 //! no subject because of a concurrent write.
@@ -35,15 +35,15 @@ const OVERTAKEN: &[u8] = b"NATS/1.0 500 Too Many Messages Were Replaced\r\n\r\n"
 pub(super) struct MultiLast {
     walk: SubjectWalk,
     from: Sequence,
-    /// The time before which the results end, until `up_to` is resolved from it.
+    /// The request's `up_to_time`. Cleared once it has been resolved to the sequence `up_to`.
     before_time: Option<u64>,
-    /// Inclusive.
+    /// The last sequence that the results may include.
     up_to: Sequence,
     /// Set during the search, if the request specifies no point.
     present: Option<Present>,
     batch: u64,
-    /// For a current subject with messages beyond `up_to`: the last one found so far that is not,
-    /// and where the search continues.
+    /// Set if the walk's current subject has messages beyond `up_to`. Holds its newest message
+    /// found so far that is within `up_to` (or 0), and the sequence at which the search continues.
     older: Option<(Sequence, Sequence)>,
     /// The sequences to send. Sorted once all subjects have been examined.
     found: VecDeque<Sequence>,
@@ -112,7 +112,8 @@ impl MultiLast {
         rest
     }
 
-    /// Does one slice of the search. Returns `None` once the messages can be sent.
+    /// Does one slice (a bounded amount) of the search. Returns `None` once the messages can be
+    /// sent.
     fn search(&mut self, stream: &mut Reader<'_>, to: &[u8]) -> Option<Rest> {
         if let Some(time) = self.before_time {
             let Some(end) = stream.log.find_time(time) else {
@@ -142,7 +143,8 @@ impl MultiLast {
             match rest {
                 Rest::More => {}
                 Rest::Reading => return Some(stream.pause(to)),
-                // Nothing can be sent yet, so ending the search now would require a view.
+                // Too many replies are queued to start sending. Delay the end of the search,
+                // because pausing after it would require a view.
                 Rest::Idle if stream.replies.bytes() > WAITING_BYTES_MAX => break,
                 Rest::Idle => {
                     self.end_search(stream.log);

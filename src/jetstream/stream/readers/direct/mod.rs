@@ -1,5 +1,5 @@
-//! Direct gets, which return messages unencoded, with their stream, subject and sequence in
-//! headers.
+//! Direct gets, which return raw messages instead of JSON, with their stream, subject and sequence
+//! in headers.
 
 mod lasts;
 
@@ -31,15 +31,15 @@ enum Wanted {
 #[derive(Debug)]
 struct Batch {
     filter: Filter,
-    /// The start time, until `next` is resolved from it.
+    /// The request's start time. Cleared once it has been resolved to the sequence `next`.
     since: Option<u64>,
     next: Sequence,
     left: u64,
     count: Count,
     /// The number of remaining messages, once they are counted.
     pending: Option<u64>,
-    /// The stream's last sequence at the time of the request. Later messages may be ones that this
-    /// batch itself sent.
+    /// The stream's last sequence at the time of the request. The batch stops there, because later
+    /// messages may be its own responses, stored back into the stream.
     last: Sequence,
     is_counted_again: bool,
     sent: Sent,
@@ -55,7 +55,8 @@ struct Sent {
 /// The default size limit of a batch, which is nats-server's `max_pending`.
 const BATCH_BYTES_MAX: u64 = 64 << 20;
 
-/// When more than this many bytes are queued for sending, the batch continues in a later slice.
+/// When more than this many bytes are queued for sending, the batch continues in a later slice (a
+/// bounded run of the stream's work).
 const WAITING_BYTES_MAX: usize = 256 << 10;
 
 const NOT_FOUND: &[u8] = b"NATS/1.0 404 Message Not Found\r\n\r\n";
@@ -151,11 +152,12 @@ impl Reader<'_> {
     #[inline]
     pub(in crate::stream) fn send_last(&mut self, to: &[u8], subject: &[u8]) -> Rest {
         let sequence = self.log.subject(subject).map_or(0, |(_, state)| state.last);
+        // Send with headers, and do not search further if the message is gone.
         self.send_found(to, sequence, false, || false)
     }
 
     /// Responds to a get for one message with the result of its search, which is 0 if nothing was
-    /// found. If the message was removed, `may_pass` decides whether the search continues.
+    /// found. If the message was removed, `may_skip` decides whether the search continues.
     #[inline]
     fn send_found(
         &mut self,
@@ -213,8 +215,8 @@ impl Reader<'_> {
         })
     }
 
-    /// Sends a message, possibly one that `view` has retained. Within a batch, `batch` holds the
-    /// number of remaining messages and the previous sequence.
+    /// Sends a message, possibly a removed one that `view` keeps readable. Within a batch,
+    /// `batch_progress` holds the number of remaining messages and the previous sequence.
     fn send(
         &mut self,
         to: &[u8],
@@ -228,7 +230,9 @@ impl Reader<'_> {
         {
             return Outcome::Unreadable;
         }
-        // The messages of a batch must be sent in order, and its end reports the stream's state.
+        // A single message can be sent once it is durable. A message of a batch always waits for
+        // the end of the log, because the batch must stay in order, and its end marker reports the
+        // stream's state.
         let is_alone =
             batch.is_none() && self.log.position_of(self.awaited(sequence)) <= self.log.durable();
         let end = self.log.end();
