@@ -27,7 +27,7 @@ const TRANSIENT_ERRORS: [ApiError; 7] = [
     errors::STREAM_TOO_MANY_REQUESTS,
     errors::NOT_ENABLED,
 ];
-/// Prefixes of transient errors whose code is also used for permanent ones.
+/// Prefixes of transient errors whose API error code is also used for permanent ones.
 const TRANSIENT_ERROR_PREFIXES: [&str; 5] = [
     "no suitable peers for placement, peer offline",
     "restore failed: another session",
@@ -108,7 +108,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Maps the not-found error `absent` to `None`.
+/// Maps the not-found error `not_found` to `None`.
 pub(crate) fn unless_absent<T>(result: Result<T>, absent: &ApiError) -> Result<Option<T>> {
     match result {
         Err(failure) if failure.is(absent) => Ok(None),

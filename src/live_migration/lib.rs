@@ -1,7 +1,9 @@
 //! `trunkline migrate --from URL --to URL`: migrates the streams of accounts from running servers.
 //! *Control path*, in a process that is not a broker.
 //!
-//! The command is an ordinary, single-threaded client of both sides.
+//! The command is an ordinary, single-threaded client of both *sides*: the old servers and the new
+//! ones. To *fence* an old stream is to take away its subjects, so that it accepts no more
+//! publishes.
 //!
 //! ```text
 //! survey → follow → pause → fence → finish → gate → decide → open → switch → watch
@@ -19,8 +21,8 @@
 //! Invariants
 //! - A stream's migration state is stored in its two configurations: the new one is marked as
 //!   filling, and the old one as fenced. A run can therefore resume where another stopped.
-//! - A single record on the new side holds the progress of all runs, and decides whether a cut-over
-//!   commits (opens) or is rolled back.
+//! - A single *record*, stored on the new side, holds the progress of all runs, and decides whether
+//!   a cut-over commits (opens) or is rolled back.
 //! - On the old side, the command changes only subjects and consumer pauses, and not before the
 //!   cut-over.
 //!
@@ -40,8 +42,8 @@ use report::Report;
 
 pub use arguments::{flags, is_live};
 
-/// Runs the command. `show` receives the lines for standard output. Returns the exit code: 1 if the
-/// migration is blocked or incomplete, and 2 if the command failed.
+/// Runs the command. `print` receives the lines for standard output. Returns the exit code: 1 if
+/// the migration is blocked or incomplete, and 2 if the command failed.
 pub fn run(words: &[String], show: fn(&str)) -> u8 {
     let is_json = words.iter().any(|word| word == "--json");
     let report = Report::new(is_json, show);

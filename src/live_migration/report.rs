@@ -34,7 +34,7 @@ struct Output {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
     pub(crate) streams: usize,
-    /// Number of messages in the copies.
+    /// Number of messages in the new streams.
     pub(crate) copied: u64,
     /// Number of messages still to be copied.
     pub(crate) lag: u64,
@@ -125,6 +125,7 @@ impl Report {
     /// Reports a fatal error, and returns the exit code.
     pub(crate) fn fail(&self, failure: &Failure) -> u8 {
         self.tell("error", format!("Error: {failure}"), json!({}));
+        // 1 if the migration is blocked, and 2 for any other failure.
         2 - u8::from(failure.is_obstacle)
     }
 
@@ -175,7 +176,8 @@ fn percent_of(progress: &Progress) -> u64 {
     (progress.copied.saturating_mul(100).checked_div(all)).unwrap_or(100)
 }
 
-/// Redraws the terminal's last line. Wrapping is disabled, so that the line can be redrawn again.
+/// Redraws the terminal's last line. Wrapping is disabled, so that a long line does not leave a
+/// second row behind.
 fn draw(line: &str) {
     let mut terminal = std::io::stdout();
     let _ = write!(terminal, "\r\x1b[K\x1b[?7l{line}\x1b[?7h").and_then(|()| terminal.flush());

@@ -19,7 +19,7 @@ pub(crate) async fn persist<T>(step: impl AsyncFnMut() -> Result<T>) -> Result<T
     retry_for(RETRY_TIMEOUT, step).await
 }
 
-/// Like `persist`, but gives up after `patience`.
+/// Like `retry`, but gives up after `timeout`.
 pub(crate) async fn retry_for<T>(
     patience: Duration,
     mut step: impl AsyncFnMut() -> Result<T>,
@@ -38,7 +38,7 @@ pub(crate) async fn retry_for<T>(
     }
 }
 
-/// Like [`persist`], but warns the waiting user of failures. `state` prefixes the warnings.
+/// Like [`persist`], but warns the waiting user of failures. `context` prefixes the warnings.
 pub(crate) async fn retry_with_warning<T>(
     report: &Report,
     state: &str,
@@ -53,7 +53,7 @@ pub(crate) async fn retry_with_warning<T>(
     persist(async || step().await.inspect_err(warn)).await
 }
 
-/// Runs up to `width` steps concurrently, and returns their results in order. All steps run to
+/// Runs up to `limit` steps concurrently, and returns their results in order. All steps run to
 /// completion even if one fails, because a cancelled step could leave a request in flight.
 pub(crate) async fn run_concurrently<T>(
     width: usize,
@@ -72,7 +72,8 @@ pub(crate) async fn run_concurrently<T>(
 /// 10,000 are queued.
 pub(crate) const WIDTH: usize = 64;
 
-/// Like [`run_concurrently`], but returns the first error.
+/// Like [`run_concurrently`], but with the default limit. If any step failed, returns the first
+/// error.
 pub(crate) async fn all<T>(
     steps: impl Iterator<Item = impl Future<Output = Result<T>>>,
 ) -> Result<Vec<T>> {

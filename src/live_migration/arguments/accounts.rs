@@ -1,4 +1,5 @@
-//! Parses the `--accounts` file, which lists the logins and the selected streams of each account.
+//! Parses the `--accounts` file, which lists the selected streams of each account, and its logins
+//! on the old (`from`) and new (`to`) servers.
 //!
 //! Invariant: errors never quote a value from the file, because it may be a secret.
 
@@ -29,6 +30,7 @@ pub(super) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result
     let entries: Entries = serde_json::from_str(&read_file(path)?).map_err(|error| {
         let line = error.line();
         let text = error.to_string();
+        // Other data errors of serde may quote a value, so replace them with a general hint.
         let why = match text.split(" at line ").next().unwrap_or_default() {
             why if why.starts_with("unknown field") || why.ends_with("comes twice") => why,
             why if !error.is_data() => why,

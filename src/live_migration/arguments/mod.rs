@@ -35,7 +35,7 @@ pub(crate) struct Account {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Selection {
-    /// Empty: all streams.
+    /// The streams to migrate. If empty, all streams are selected, except those in `skipped`.
     pub(crate) streams: BTreeSet<String>,
     pub(crate) skipped: BTreeSet<String>,
     pub(crate) drops_placement: bool,
@@ -46,13 +46,17 @@ pub(crate) struct MigrationOptions {
     pub(crate) mode: Mode,
     /// Rate limit in bytes per second.
     pub(crate) rate: Option<u64>,
+    /// Maximum number of finished messages that may be delivered again after the cut-over.
     pub(crate) max_repeats: Option<u64>,
-    /// The last origin sequence that a stream has sourced, keyed by `[ACCOUNT/]STREAM/ORIGIN`.
+    /// The last sequence that a stream has copied from one of its sources (the origin), keyed by
+    /// `[ACCOUNT/]STREAM/ORIGIN`.
     pub(crate) source_positions: BTreeMap<String, u64>,
     /// Permitted account renames, as `(old, new)` pairs.
     pub(crate) renames: Vec<(String, String)>,
     pub(crate) ack_wait: Duration,
+    /// A shell command that sends the clients to the new servers.
     pub(crate) switch: Option<String>,
+    /// How long the old streams are watched after the cut-over.
     pub(crate) watch: Duration,
 }
 
@@ -208,6 +212,7 @@ fn mistake(error: &clap::Error) -> Failure {
     let word = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     let word = word.unwrap_or_default();
     let is_unknown = error.kind() == ErrorKind::UnknownArgument;
+    // Three dashes start a PEM block or a credentials file.
     if is_unknown && word.starts_with("---") {
         return Failure::permanent("expected the name of a file, not its contents");
     } else if is_unknown && !word.starts_with('-') {
@@ -215,6 +220,7 @@ fn mistake(error: &clap::Error) -> Failure {
     }
     let text = error.to_string();
     let sentences = text.split("Usage:").next().unwrap_or_default();
+    // Skip clap's "error:" prefix.
     let words: Vec<_> = sentences.split_whitespace().skip(1).collect();
     Failure::permanent(words.join(" "))
 }

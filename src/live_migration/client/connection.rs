@@ -197,8 +197,8 @@ impl Connection {
         self.check()
     }
 
-    /// Awaits `owed`, which depends on the server. Times out after `within` plus one `PING` round
-    /// trip.
+    /// Awaits `response`, which depends on the server. Times out after `time_limit` plus one `PING`
+    /// round trip.
     pub(crate) async fn expect<T>(
         &self,
         within: Duration,
@@ -291,6 +291,7 @@ impl Connection {
             self.handle_control(line.trim_ascii_end());
             return Some(line.len());
         };
+        // The 2 is for the CRLF after the payload.
         let body = &rest.get(..announced.size.checked_add(2)?)?[..announced.size];
         let (headers, payload) = body.split_at(announced.header_len);
         let delivery = Delivery {
@@ -331,6 +332,8 @@ impl Connection {
             waiting.map(|sender| sender.send(()));
         } else if let Some(text) = line.strip_prefix(b"-ERR ") {
             let text = String::from_utf8_lossy(text).trim_matches('\'').to_owned();
+            // A permission error names its subject. Fail the requests to that subject, and keep the
+            // others.
             let mut requests = self.requests.borrow_mut();
             for (number, (subject, sender)) in std::mem::take(&mut *requests) {
                 if text.contains(&format!("Publish to {subject:?}")) {
@@ -351,6 +354,7 @@ impl PendingReply {
 
     pub(crate) async fn payload_within(mut self, within: Duration) -> Result<Vec<u8>> {
         let reply = self.connection.expect(within, &mut self.receiver).await?;
+        // The sender is dropped when the connection closes, so return the close reason.
         reply.unwrap_or_else(|_| self.connection.check().map(|()| Vec::new()))
     }
 }

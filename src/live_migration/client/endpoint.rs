@@ -1,4 +1,5 @@
-//! The addresses and credentials of one side, from flags or from a `nats` CLI context.
+//! The addresses and credentials of one side of a migration (the old or the new servers), from
+//! flags or from a `nats` CLI context.
 //!
 //! Invariant: errors and `Debug` output never contain a password, token or seed.
 
@@ -44,7 +45,7 @@ pub(crate) struct Settings {
 
 pub(crate) struct Endpoint {
     pub(super) addresses: Vec<Address>,
-    /// Has no trailing dot, and neither has `inbox_prefix`.
+    /// The JetStream API prefix. Neither this nor `inbox_prefix` has a trailing dot.
     pub(super) api_prefix: String,
     pub(super) inbox_prefix: String,
     /// The user requested TLS, so servers without TLS are rejected.
@@ -136,7 +137,8 @@ impl Endpoint {
             settings.tls_first || !(settings.ca.clone() + &settings.cert).is_empty();
         let mut addresses = Vec::new();
         let urls = std::mem::take(&mut settings.url);
-        // Otherwise part of the password would be parsed as a host, then printed and resolved.
+        // Reject an unescaped comma in a password. Otherwise part of the password would be parsed
+        // as a host, then printed and resolved.
         if urls
             .split(',')
             .skip(1)
@@ -225,6 +227,7 @@ impl Endpoint {
         if !own.creds.is_empty() {
             let text = read_file(&own.creds)?;
             jwt = token_in(&text).into();
+            // "?" is an invalid seed, so a missing seed is reported below.
             seed = seed_in(&text).unwrap_or("?").into();
         } else if !own.nkey.is_empty() {
             let text = read_file(&own.nkey)?;

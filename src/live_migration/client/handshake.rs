@@ -19,7 +19,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
 #[serde(default)]
 pub(crate) struct ServerInfo {
     pub(crate) version: String,
-    /// The Trunkline version. Empty with `strict_compatibility`, an option that 0.5 does not have.
+    /// The Trunkline version. Empty with `strict_compatibility`, an option that Trunkline 0.5 does
+    /// not have.
     pub(crate) trunkline: String,
     go: String,
     server_id: String,
@@ -32,6 +33,7 @@ pub(crate) struct ServerInfo {
 }
 
 impl ServerInfo {
+    /// The cluster's name, or the server's id if it is standalone.
     pub(super) fn identity(&self) -> String {
         if self.cluster.is_empty() {
             self.server_id.clone()
@@ -41,13 +43,14 @@ impl ServerInfo {
     }
 
     pub(crate) fn is_trunkline(&self) -> bool {
+        // Trunkline reports a fixed placeholder as its Go version.
         self.go == NO_GO_VERSION
     }
 }
 
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Whether `version` is at least `wanted`, given as major and minor number.
+/// Whether `version` is at least `min_version`, given as major and minor number.
 pub(crate) fn is_at_least(version: &str, wanted: [u32; 2]) -> bool {
     (version.split('.').map(|it| it.parse().unwrap_or(0))).ge(wanted)
 }

@@ -1,4 +1,5 @@
-//! The JetStream API responses that a migration parses, from any version of either server.
+//! The JetStream API responses that a migration parses, from any version of nats-server or
+//! Trunkline.
 
 use data_encoding::BASE64;
 use serde::de::Error;
@@ -28,10 +29,11 @@ pub(crate) struct StreamInfo {
 /// A configuration, both as the server's raw JSON and as parsed by Trunkline.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Config<T> {
-    /// Updates on that server must start from this value, so that they preserve unknown fields.
+    /// The JSON as the server sent it. An update on that server must start from this value, so that
+    /// it preserves unknown fields.
     pub(crate) raw: Value,
     pub(crate) known: T,
-    /// The strict parse error, if `known` does not cover all of `raw`.
+    /// The strict parse error, if `parsed` does not cover all of `raw`.
     pub(crate) unknown: Option<String>,
 }
 
@@ -65,7 +67,8 @@ pub(crate) struct SourceInfo {
     pub(crate) filter_subject: String,
     pub(crate) subject_transforms: Vec<SubjectTransform>,
     pub(crate) lag: u64,
-    /// The last origin sequence processed. Always 0 before nats-server 2.15.
+    /// The last sequence processed from the origin (the stream that is mirrored or sourced). Always
+    /// 0 before nats-server 2.15.
     pub(crate) seq: u64,
     /// Nanoseconds since the last contact with the origin, or negative if there was none.
     pub(crate) active: i64,
@@ -141,8 +144,8 @@ impl StreamInfo {
 }
 
 impl ConsumerInfo {
-    /// Whether the consumer is migrated. Clients recreate ordered consumers and watchers
-    /// themselves.
+    /// Whether the consumer is migrated. Ordered consumers and watchers are not, because clients
+    /// recreate them.
     pub(crate) fn moves(&self) -> bool {
         let config = &self.config.known;
         !config.direct && (config.is_durable() || config.ack_policy != AckPolicy::None)

@@ -1,4 +1,4 @@
-//! A NATS client for one side of a migration.
+//! A NATS client for one side of a migration: the old servers or the new ones.
 //!
 //! The official client is unsuitable: it parses headers into a map, and a copy needs the raw bytes.
 //!

@@ -1,8 +1,10 @@
-//! The JetStream API of one side, with automatic reconnection.
+//! The JetStream API of one side of a migration (the old or the new servers), with automatic
+//! reconnection.
 //!
 //! Invariants
 //! - All connections of a side reach the same kind of server in the same cluster. Switching the
-//!   clients may point the old side's host name at the new side, whose streams must not be fenced.
+//!   clients may point the old side's host name at the new side, and the new streams must not be
+//!   fenced (closed to publishers) by mistake.
 //! - A response from a leaderless stream may be stale, so it counts as a transient failure.
 
 use super::connection::Connection;
@@ -158,8 +160,8 @@ impl Side {
         }
     }
 
-    /// Lists a stream's consumers, sorted by name. Consumers known not to be migrated may be
-    /// missing.
+    /// Lists a stream's consumers, sorted by name. Fails if a consumer does not respond, unless it
+    /// is known to be one that is not migrated.
     pub(crate) async fn consumers(&self, stream: &str) -> Result<Vec<ConsumerInfo>> {
         let (all, silent) = self.answering_consumers(stream).await?;
         let Some(name) = silent.first() else {
@@ -180,7 +182,8 @@ impl Side {
         let known = self.passing_consumers.borrow().get(stream).cloned();
         let (mut transient, has_lacked) = known.unwrap_or_default();
         let (mut all, mut silent) = if has_lacked {
-            // A list request would wait for the dead server every time.
+            // A consumer's server seems to be down, and a list request would wait for it every
+            // time.
             self.consumers_one_by_one(stream, &transient).await?
         } else {
             self.list(&format!("CONSUMER.LIST.{stream}")).await?
@@ -227,7 +230,7 @@ impl Side {
         Ok((all, silent))
     }
 
-    /// Gets the message at `sequence` or, with `next_of`, the next message that matches that
+    /// Gets the message at `sequence` or, with `subject_filter`, the next message that matches that
     /// filter.
     pub(crate) async fn message(
         &self,
@@ -257,7 +260,8 @@ impl Side {
         Ok(unless_absent(answer, &NO_MESSAGE_FOUND)?.map(|it: Answer| it.message))
     }
 
-    /// Returns the items of all pages, and the names of the assets that did not respond.
+    /// Returns the items of all pages, and the names of the streams or consumers that did not
+    /// respond.
     async fn list<T: DeserializeOwned>(&self, request: &str) -> Result<(Vec<T>, Vec<String>)> {
         let mut items = Vec::new();
         let mut missing = Vec::new();
@@ -266,6 +270,7 @@ impl Side {
             let offset = items.len() + missing.len();
             let page: Page<T> = self.ask(request, &json!({ "offset": offset })).await?;
             // Removing an item from an earlier page shifts the offsets, which would skip an item.
+            // The total has shrunk since the previous page.
             if total.replace(page.total) > Some(page.total) {
                 return Err(Failure::transient("a list changed while it was being read"));
             }

@@ -1,4 +1,5 @@
-//! Tracks the acks that workers send to the old side. *Hot path* of a migration.
+//! Tracks the acks that workers send to the old side (the servers that are being migrated from).
+//! *Hot path* of a migration.
 //!
 //! Consumer info reports how many messages are pending, but not which ones. The acks fill that gap.
 //!
@@ -36,7 +37,7 @@ pub(crate) struct ConsumerAcks {
     deliveries: u64,
     /// Wall-clock time of the last observation, initially [`ConsumerAcks::since`].
     seen_at: u64,
-    /// The last termination, nak or progress ack of each sequence.
+    /// The payload of the last termination, nak or progress ack of each sequence.
     #[serde(skip)]
     answers: BTreeMap<u64, Vec<u8>>,
     /// Number of messages that this run has seen acked or terminated.
@@ -75,7 +76,8 @@ impl Acks {
         self.streams.get(stream)
     }
 
-    /// Records a message published to `$JS.ACK.>`. `now` returns the wall-clock time.
+    /// Records a message published to `$JS.ACK.>`. `now` returns the wall-clock time. The result
+    /// exists only to allow `?`, and has no meaning.
     pub(crate) fn note(
         &mut self,
         subject: &[u8],
@@ -90,6 +92,7 @@ impl Acks {
             let own = stream.0.entry(name.to_owned()).or_default();
             own.since = now();
             own.seen_at = own.since;
+            // A consumer's fixed overhead counts as 8 entries.
             self.entries += 8;
         }
         let own = stream.0.get_mut(name)?;
@@ -113,7 +116,8 @@ impl Acks {
             *word |= 1 << (sequence % 64);
             own.delays.remove(&sequence);
         } else {
-            // Any further ack shows that the message was redelivered to a worker.
+            // Any ack after a delayed nak shows that the message was redelivered, so that delay is
+            // over.
             own.delays.remove(&sequence);
             let until = now().saturating_add(delay_of(payload.strip_prefix(b"-NAK")?)?);
             let deliveries = numbers.deliveries;

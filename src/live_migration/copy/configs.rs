@@ -1,4 +1,5 @@
-//! Derives a copy's configuration, and adds or removes the fence on its original.
+//! Derives the configuration of a *copy* (a stream on the new servers) from its *original* on the
+//! old servers, and adds or removes the original's fence.
 //!
 //! A fenced stream listens on a single unused subject, so publishers get "no responders". Its real
 //! subjects are saved in its metadata. One update changes both, so a crash cannot lose them.
@@ -23,10 +24,12 @@ pub(crate) struct Fence {
     /// The last migrated sequence, set once the copy is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) last_seq: Option<u64>,
-    /// The epoch of the cut-over that owns the fence. Release 0.5 did not write it.
+    /// The epoch (attempt number) of the cut-over that owns the fence. Release 0.5 did not write
+    /// it.
     #[serde(default)]
     pub(crate) epoch: u64,
-    /// Fences are removed in this order, so that no stream republishes into a fenced one.
+    /// The stream's position in the order in which fences are removed, so that no stream
+    /// republishes into a fenced one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     turn: Option<usize>,
 }
@@ -35,7 +38,7 @@ pub(crate) struct Fence {
 #[derive(Clone, Copy)]
 pub(crate) enum FenceNote {
     Turn(usize),
-    /// The last migrated sequence.
+    /// The stream has moved. Contains the last migrated sequence.
     Moved(u64),
 }
 

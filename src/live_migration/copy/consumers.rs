@@ -1,4 +1,5 @@
-//! Recreates the original's consumers on the copy, including their pending messages.
+//! Recreates the consumers of an *original* (a stream on the old servers) on its *copy* on the new
+//! servers, including their pending messages.
 //!
 //! A message is considered pending if it matches the filter, lies between the ack floor and the
 //! last delivery, and no ack for it was seen. If the count equals the original's, the state is
@@ -25,8 +26,8 @@ use trunkline_api::requests::{FillOrder, FillRecord};
 pub(crate) struct MovedConsumer {
     pub(crate) name: String,
     pub(crate) created: Time,
-    /// Pending messages for which no ack was seen, with their delivery counts in the copy. An
-    /// earlier ack may belong to an earlier delivery.
+    /// Pending messages for which no ack was seen, with their delivery counts in the copy. Messages
+    /// with an ack are left out, because that ack may belong to an earlier delivery.
     pub(crate) pending: BTreeMap<u64, u32>,
     /// Whether the ack policy is explicit, so that each finished message has its own ack.
     pub(crate) acks_each_message: bool,
@@ -58,8 +59,9 @@ struct NewClock {
 }
 
 const SECOND: u64 = 1_000_000_000;
-/// Bounds on the number of pending messages migrated per consumer. Beyond the limit, the consumer
-/// is rewound to the first message that does not fit.
+/// Bounds on the limit for a consumer's migrated pending messages. Within them, the limit is the
+/// original's pending count. Beyond the limit, the consumer is rewound to the first message that
+/// does not fit.
 const PENDING_MAX: std::ops::RangeInclusive<u64> = 10_000..=200_000;
 
 /// Whether the consumer feeds a mirror or a source.
@@ -161,8 +163,9 @@ impl StreamCopy {
         Ok(())
     }
 
-    /// Counts, per consumer, the finished messages that have no ack in `acks`. The acks may be
-    /// newer than `consumers`, so a message that is counted as pending there may have an ack.
+    /// Counts, per consumer, the finished (acked or terminated) messages that have no ack in
+    /// `acks`. The acks may be newer than `consumers`, so a message that is counted as pending
+    /// there may have an ack.
     pub(crate) async fn count_repeats(
         &mut self,
         sides: &Sides,
@@ -294,6 +297,8 @@ async fn progress_of(
         floor,
         ..PortableProgress::default()
     };
+    // There are more pending messages than can be listed, so rewind the consumer to the last listed
+    // one.
     if let Some(last) = pending.last().filter(|_| count > pending.len() as u64) {
         progress.delivered.stream_sequence = *last;
         repeats += (delivered.stream_sequence - last).saturating_sub(count - pending.len() as u64);
@@ -307,6 +312,7 @@ async fn progress_of(
         let delay = acks.and_then(|it| it.delay(sequence));
         // Once the delay has expired, the message may have been redelivered to a worker.
         let delayed = delay.filter(|it| it.until > wall_nanos());
+        // Choose the delivery time so that the ack wait ends when the nak's delay does.
         let delayed =
             delayed.map(|it| clock.at(it.until).saturating_sub(ack_wait).div_ceil(SECOND));
         let own = PortablePending {
@@ -332,7 +338,7 @@ struct Search {
 }
 
 impl Search {
-    /// Returns the first `max` unacked matches, and the total number of unacked matches.
+    /// Returns the first `listed_max` unacked matches, and the total number of unacked matches.
     async fn run(
         &self,
         session: &mut Session,

@@ -1,4 +1,5 @@
-//! Verifies a copy's content against the messages that the original's leader serves.
+//! Verifies the content of a *copy* (a stream on the new servers) against the messages that the
+//! leader of its *original* on the old servers serves.
 //!
 //! Each message is hashed as it is read, and the new side hashes what it has stored, so a message
 //! that this run copies is read only once. Messages copied by an earlier run are read again, and so
@@ -25,6 +26,7 @@ pub(crate) struct Verified {
     pub(super) created: Time,
     pub(super) leader: String,
     pub(super) last: u64,
+    /// Where the verified messages came from.
     pub(super) sightings: Provenance,
 }
 
@@ -66,7 +68,7 @@ impl StreamCopy {
         self.verified.last >= self.state.last_seq
     }
 
-    /// Rereads and compares the unverified messages, for at most `turn` if it is given.
+    /// Rereads and compares the unverified messages, for at most `time_slice` if it is given.
     pub(crate) async fn verify(&mut self, sides: &Sides, turn: Option<Duration>) -> Result<()> {
         if self.is_verified() {
             return Ok(());
@@ -105,7 +107,8 @@ impl StreamCopy {
     }
 
     /// Detects an original that lost its last messages and reused their sequences. Two histories
-    /// that share one message also share all earlier ones.
+    /// that share one message also share all earlier ones, so it is enough to compare the newest
+    /// message that both still have.
     pub(super) async fn check_history(&mut self, sides: &Sides) -> Result<()> {
         let mut last = self.state.last_seq;
         let mut count = 1;
@@ -115,6 +118,7 @@ impl StreamCopy {
             let mut first = start;
             let mut has_any = false;
             while first <= last {
+                // Read with gets, and without replacing earlier messages.
                 let batch = Reader::default()
                     .read(sides, &self.original, (first, last), false, false)
                     .await?;
@@ -135,7 +139,8 @@ impl StreamCopy {
 
     pub(super) fn differs<T>(&mut self) -> Result<T> {
         let why = "the copy differs from what the old leader serves";
-        // The copy may have replaced a message that the original has kept.
+        // The copy may have replaced a message that the original has kept, so make the next attempt
+        // without replacing messages.
         self.is_careful |= self.original.config.known.max_msgs_per_subject > 0;
         if std::mem::replace(&mut self.has_differed, true) {
             Err(Failure::permanent(format!("{why}, also in a second copy")))
@@ -167,6 +172,7 @@ async fn read(
     original: &StreamInfo,
     range: (u64, u64),
 ) -> Result<Batch> {
+    // A bulk read, in which messages do not replace earlier ones.
     let batch = reader.read(sides, original, range, true, false).await?;
     sides.pay(0, batch.records.len() as u64).await;
     Ok(batch)
@@ -202,6 +208,7 @@ impl Range<'_> {
             let mut expected = DigestShown::default();
             own.iter().for_each(|it| expected.add(*it));
             if (expected.messages, expected.sum) != (stored.messages, stored.sum) {
+                // The sums differ. Repeat the request, now for the digest of each message.
                 if !std::mem::replace(&mut details, true) {
                     continue;
                 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `configs` | derives the copy's configuration, and fences the original |
 //! | `reader`, `session` | reads the original's messages; writes to the copy |
-//! | `content`, `sightings` | compares the messages of both; records where messages came from |
+//! | `content`, `provenance` | compares the messages of both; records where messages came from |
 //! | `proof` | finds the messages that the original has removed, and proves both equal |
 //! | `acks`, `consumers` | tracks observed acks; derives the pending messages from them |
 //! | `start` | finds where a consumer started, if its info does not show that |
@@ -63,7 +63,8 @@ pub(crate) struct Load {
     pub(crate) rate: Cell<Option<u64>>,
     /// The time until which the bytes read so far have used up the rate limit.
     paid_at: Cell<Instant>,
-    /// `bulk` and `gets` bound memory use. They limit concurrent bulk reads and in-flight gets.
+    /// `bulk` limits the concurrent bulk reads, and `gets` the message gets in flight. Both bound
+    /// memory use.
     bulk: Semaphore,
     gets: Semaphore,
     gets_max: u32,
@@ -81,7 +82,8 @@ pub(crate) struct StreamCopy {
     pub(crate) verified: Verified,
     /// The consumers are paused, so a leader election no longer restarts verification.
     pub(crate) is_closing: bool,
-    /// A proof has failed, so the original is read only with gets and no removals are inferred.
+    /// A proof (a comparison with the original, see `proof`) has failed, so the original is read
+    /// only with gets and no removals are inferred.
     is_careful: bool,
     /// An earlier copy already failed verification against the same leader.
     has_differed: bool,
@@ -89,7 +91,7 @@ pub(crate) struct StreamCopy {
     doubted_since: Option<Instant>,
     /// If set, the reason why the copy must be deleted and recreated.
     pub(crate) is_void: Option<&'static str>,
-    /// The copy is void because the old side now has a different stream of the same name.
+    /// The copy is invalid because the old side now has a different stream of the same name.
     pub(crate) is_replaced: bool,
     compared_at: Instant,
 }
@@ -99,7 +101,7 @@ pub(crate) struct StreamCopy {
 const DOUBT_MAX: Duration = Duration::from_secs(5);
 /// Time slice for copying one stream, so that all streams make progress.
 const TURN: Duration = Duration::from_secs(1);
-/// Minimum time slice in round trips, because a turn spends several of them before it reads
+/// Minimum time slice in round trips, because a time slice spends several of them before it reads
 /// anything.
 const TURN_ROUND_TRIPS: u32 = 50;
 /// Maximum number of message digests awaiting comparison.
@@ -250,7 +252,7 @@ impl StreamCopy {
         Ok(self.state.last_seq >= last && self.is_verified())
     }
 
-    /// Copies messages up to at least `last`, for at most `turn` if it is given.
+    /// Copies messages up to at least `last`, for at most `time_slice` if it is given.
     pub(crate) async fn copy_to(
         &mut self,
         sides: &Sides,
@@ -261,6 +263,7 @@ impl StreamCopy {
     }
 
     pub(crate) async fn copy_exactly_to(&mut self, sides: &Sides, last: u64) -> Result<()> {
+        // Bulk reads are not allowed, because they may go beyond `last`.
         self.copy(sides, last, None, false).await
     }
 
@@ -303,6 +306,8 @@ impl StreamCopy {
             None
         };
         let began = Instant::now();
+        // With a per-subject limit, let each message evict older ones in the copy, as it did in the
+        // original.
         let replaces = self.original.config.known.max_msgs_per_subject > 0 && !self.is_careful;
         let goes_on =
             |position: u64| position < last && turn.is_none_or(|turn| began.elapsed() < turn);
@@ -371,7 +376,7 @@ impl StreamCopy {
         }
     }
 
-    /// Opens the copy for service. New messages get sequences after `last`.
+    /// Opens the copy to clients. New messages get sequences after `last`.
     pub(crate) async fn open(&self, sides: &Sides, last: u64) -> Result<()> {
         let copy = if last > self.state.last_seq {
             sides.new.stream(self.name()).await?
@@ -469,7 +474,7 @@ impl StreamCopy {
         Ok(())
     }
 
-    /// Handles a response of the original that contradicts the copy. Voids the copy if that
+    /// Handles a response of the original that contradicts the copy. Invalidates the copy if that
     /// persists.
     fn doubt<T>(&mut self, why: &'static str) -> Result<T> {
         match self

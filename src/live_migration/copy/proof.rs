@@ -1,8 +1,9 @@
-//! Proves that a copy has exactly the messages of its original.
+//! Proves that a *copy* (a stream on the new servers) has exactly the messages of its *original* on
+//! the old servers.
 //!
-//! The original does not announce removals. `content` shows that the copy is a superset of the
-//! original, so equal counts at the same last sequence prove equality. Surplus messages are found
-//! from the original's list of deleted sequences (holes) or, if that would be too long, from
+//! The original does not announce removals. The `content` module shows that the copy is a superset
+//! of the original, so equal counts at the same last sequence prove equality. Surplus messages are
+//! found from the original's list of deleted sequences (holes) or, if that would be too long, from
 //! per-subject counts.
 
 use super::session::Session;
@@ -26,8 +27,8 @@ pub(crate) enum Proof {
     Open,
 }
 
-/// Up to this many holes, their list is always requested. That is fast, and proves more than a
-/// count.
+/// If the original has at most this many holes, their list is always requested. That is fast, and
+/// proves more than a count.
 const FEW_HOLES: u64 = 20_000;
 /// Maximum length of a requested list of holes. Each takes about 8 bytes, and the original accepts
 /// no messages while it builds the list.
@@ -66,6 +67,7 @@ impl StreamCopy {
             };
             let holes = &holes[..holes.partition_point(|hole| *hole <= last)];
             let knows_holes = asks_for_holes || state.num_deleted == 0;
+            // The number of messages that the copy must have, if that can be determined.
             let expected = if state.last_seq == last {
                 Some(state.messages)
             } else {

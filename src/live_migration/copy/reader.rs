@@ -1,9 +1,9 @@
-//! Reads an original's messages and encodes them as records for its copy. *Hot path* of a
-//! migration.
+//! Reads the messages of an *original* (a stream on the old servers), and encodes them as records
+//! for its *copy* on the new servers. *Hot path* of a migration.
 //!
 //! Bulk reads use an ephemeral consumer if the stream has limits retention. Work queue and interest
-//! streams are read with gets, because a consumer would consume or retain messages. Short ranges
-//! also use gets, because a consumer is not worth creating for them.
+//! streams are read with gets (`STREAM.MSG.GET`), because a consumer would consume or retain
+//! messages. Short ranges also use gets, because a consumer is not worth creating for them.
 //!
 //! Each read requests a window of messages, which grows until it saturates the link.
 //!
@@ -116,6 +116,7 @@ pub(crate) async fn bytes_a_second(sides: &Sides, original: &StreamInfo) -> Resu
     let mut messages = 0;
     while position < state.last_seq && began.elapsed() < sides.turn() {
         let range = (position + 1, state.last_seq);
+        // A bulk read, in which messages do not replace earlier ones.
         let batch = reader.read(sides, original, range, true, false).await?;
         sides.pay(batch.messages, batch.records.len() as u64).await;
         position = batch.last;
@@ -177,6 +178,7 @@ impl Reader {
                 .acquire_many((count * weight).min(all))
                 .await;
             let unspelled = get(sides, original, &mut batch, count.into(), last).await?;
+            // The more messages this read found, the more gets the next one may send.
             self.gets_max = 4 + 16 * batch.messages.saturating_sub(1);
             if let Some(sequence) = unspelled.filter(|_| batch.messages == 0) {
                 batch = self
@@ -185,7 +187,8 @@ impl Reader {
             }
         }
         self.message_bytes = batch.records.len() as u64 / batch.messages.max(1);
-        // nats-server disconnects a client whose pending output it cannot write within 10 s.
+        // Adapt the window to the time that the read took. nats-server disconnects a client whose
+        // pending output it cannot write within 10 s.
         let took = began.elapsed();
         let round_trip = sides.old.round_trip;
         let next = match took {
@@ -255,8 +258,8 @@ impl Reader {
     }
 }
 
-/// Gets `count` sequences concurrently. If the last is a hole, also finds the end of that hole.
-/// Stops before a message whose subject was mangled by JSON, and returns its sequence.
+/// Gets `count` sequences concurrently. If the last one was removed, also finds the next message
+/// that exists. Stops before a message whose subject was mangled by JSON, and returns its sequence.
 async fn get(
     sides: &Sides,
     original: &StreamInfo,

@@ -1,4 +1,5 @@
-//! The client side of a `STREAM.FILL` session. *Hot path* of a migration.
+//! The client side of a `STREAM.FILL` session, which writes records into a *copy*: a stream on the
+//! new servers that is not open to clients yet. *Hot path* of a migration.
 
 use crate::client::{Connection, PendingReply, Side, StreamInfo, read_answer};
 use crate::failure::{Failure, Result};
@@ -61,9 +62,10 @@ impl Session {
         record.write(&mut self.records);
     }
 
-    /// Sends the buffered records, then `records`. Waits only if the window is full.
+    /// Sends the buffered records, then `records`. Waits only if too many chunks are in flight.
     pub(super) async fn send(&mut self, records: &[u8]) -> Result<()> {
         let written = std::mem::take(&mut self.records);
+        // Each chunk starts with its 8-byte number.
         let bytes_max = self.connection.info.max_payload.saturating_sub(8);
         let bytes_max = bytes_max.clamp(1, CHUNK_BYTES);
         for bytes in written.chunks(bytes_max).chain(records.chunks(bytes_max)) {
@@ -140,7 +142,8 @@ pub(crate) fn own_config(name: &str, storage: Storage, replicas: i64) -> StreamC
     }
 }
 
-/// Briefly creates an empty stream with the storage, replicas and placement of `like`.
+/// Measures the new side by briefly creating an empty stream with the storage, replicas and
+/// placement of `template`.
 pub(crate) async fn probe(new: &Side, like: &StreamConfig) -> Result<Probe> {
     let mut config = own_config(PROBE_NAME, like.storage, like.num_replicas.max(1));
     config.placement.clone_from(&like.placement);

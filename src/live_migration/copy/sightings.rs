@@ -7,7 +7,8 @@ use trunkline_protocols::protocol::headers;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Provenance {
-    /// Per source key: the sequence of the last message read that came from that source.
+    /// The sequence of the last message read from each source. The key is the source's name,
+    /// filters and destinations.
     sources: BTreeMap<String, u64>,
     /// The highest sequence whose message was removed before it could be read.
     gap: u64,
@@ -24,6 +25,7 @@ impl Provenance {
         if block.is_empty() || self.sources.len() + self.republishers.len() >= NAMES_MAX {
             return;
         }
+        // `Nats-Stream` marks a republished message, and `Nats-Stream-Source` a sourced one.
         for (name, value) in headers::iter(block) {
             let value = String::from_utf8_lossy(value);
             if name == b"Nats-Stream" && !self.republishers.contains(&*value) {
@@ -42,15 +44,15 @@ impl Provenance {
         self.gap = self.gap.max(last);
     }
 
-    /// Merges in the sightings of the messages that follow.
+    /// Merges in the provenance of the messages that follow.
     pub(super) fn add(&mut self, later: Provenance) {
         self.sources.extend(later.sources);
         self.republishers.extend(later.republishers);
         self.note_gap(later.gap);
     }
 
-    /// Whether the headers reveal this source's position, which requires no gap after its last
-    /// message.
+    /// Whether the headers show how far this source has been copied. They do not if a later message
+    /// was removed unread, because that message may have come from the same source.
     pub(crate) fn show_position(&self, key: &str) -> bool {
         self.sources.get(key).copied().unwrap_or(0) >= self.gap
     }

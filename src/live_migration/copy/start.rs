@@ -4,8 +4,9 @@
 //! consumer with the policy `last` also reports 0 as its last delivery until it has made one. The
 //! start is then derived from the consumer's deliver policy and creation time.
 //!
-//! Invariant: a message count can reject a derived start in favour of the stream's beginning, but
-//! never selects one. Counts are often wrong, and a start that is too late would skip messages.
+//! Invariant: the consumer's pending count is only used to reject a derived start, in favour of the
+//! stream's beginning. It never selects a start. Counts are often wrong, and a start that is too
+//! late would skip messages.
 
 use super::Sides;
 use super::session::Session;
@@ -14,7 +15,8 @@ use crate::failure::Result;
 use trunkline_api::consumer_config::DeliverPolicy;
 use trunkline_api::json::Time;
 
-/// Returns 1 if the consumer's info shows its position, or if it starts at the beginning.
+/// The first sequence that the consumer can have delivered. Returns 1 if the consumer's info shows
+/// its position, or if it starts at the beginning.
 pub(super) async fn first_sequence(
     sides: &Sides,
     original: &StreamInfo,
@@ -33,7 +35,8 @@ pub(super) async fn first_sequence(
             let earlier = matches(session, 1, end - 1, &filters).await?;
             earlier.last.unwrap_or(end)
         }
-        // The new side finds these two starts itself for an unread consumer.
+        // If the consumer has delivered nothing, the new side derives the start for these two
+        // policies itself.
         (DeliverPolicy::ByStartSequence, _) if !is_unread => config.opt_start_seq.max(1),
         (DeliverPolicy::ByStartTime, Some(time)) if !is_unread => {
             first_from(sides, original, time.time).await?
@@ -49,7 +52,7 @@ pub(super) async fn first_sequence(
     Ok(start)
 }
 
-/// Binary-searches for the sequence after the original's last message that is older than `time`.
+/// Binary-searches for the sequence after the old stream's last message that is older than `time`.
 async fn first_from(sides: &Sides, original: &StreamInfo, time: Time) -> Result<u64> {
     let mut range = 1..original.state.last_seq + 1;
     while !range.is_empty() {
@@ -72,7 +75,7 @@ struct Matches {
     last: Option<u64>,
 }
 
-/// Counts the copy's messages from `first` to `last` that match `filters`.
+/// Counts the new stream's messages from `first` to `last` that match `filters`.
 async fn matches(
     session: &mut Session,
     mut first: u64,

@@ -1,8 +1,8 @@
-//! Aborts a migration: restores the old side's subjects and consumers, and deletes unfinished
-//! copies.
+//! Aborts a migration: restores the old side's subjects and consumers, and deletes the unfinished
+//! copies of its streams on the new side.
 //!
-//! Invariant: the abort is written to the record first, so that no other run can open the copy of a
-//! stream that is serving again.
+//! Invariant: the abort is written to the migration's record (its shared state on the new side)
+//! first, so that no other run can open the copy of a stream that is serving again.
 
 use super::for_accounts;
 use super::migration::Migration;
@@ -21,10 +21,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What an abort finds in one account.
 struct Found {
+    /// The selected streams of the old side.
     originals: Vec<String>,
     /// The unfinished copies.
     copies: Vec<String>,
-    /// The highest epoch of any fence.
+    /// The highest epoch (cut-over attempt number) of any fence. A fence closes an old stream to
+    /// publishers.
     fenced: u64,
 }
 
@@ -41,7 +43,7 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     };
     for_accounts(accounts, async |own| runs::claim(own, &[], &[]).await).await?;
     let fenced = found.iter().map(|it| it.fenced).max().unwrap_or(0);
-    // Without a record, no cut-over is in progress.
+    // Do not create a record if there is none, because then no cut-over is in progress.
     let hold = CutOverLock::take(accounts, |_| Vec::new(), fenced, Phase::Undoing).await?;
     // A cut-over may have opened the copies before this run acquired the record.
     let Some(found) = find_all().await? else {
@@ -118,8 +120,8 @@ async fn find(own: &Migration) -> Result<Option<Found>> {
     Ok((!is_too_late).then_some(found))
 }
 
-/// Aborts without the new side, which is unreachable. Only the user can know that it has not
-/// opened.
+/// Aborts without the new side, which is unreachable. Only the user can know that no copy has been
+/// opened there.
 pub(super) async fn without_new_side<'a>(
     accounts: impl Iterator<Item = (&'a Side, &'a Selection, &'a Report)>,
     report: &Report,

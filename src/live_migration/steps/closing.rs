@@ -1,12 +1,15 @@
-//! Quiesces the old streams, and makes their copies identical to them.
+//! Quiesces the old streams (the *originals*), and makes their *copies* on the new side identical
+//! to them. A *fence* takes away an original's subjects, so that it accepts no publishes. An
+//! *origin* is a stream that another one mirrors or sources.
 //!
 //! Invariants
 //! - Closing succeeds only if each copy, including its consumers, is proven equal to its fenced
 //!   original.
-//! - Consumers are read before messages. A job that is acked in between is then removed from the
-//!   copy, rather than left in it forever.
+//! - Consumers are read before messages. A work queue message that is acked in between is then
+//!   removed from the copy, rather than left in it forever.
 //! - A stream that a client deletes in the meantime is skipped. A lost stream is a failure.
-//! - A run takes over another cut-over's fence only while it owns the record.
+//! - A run takes over another cut-over's fence only while it owns the record, which is the
+//!   migration's shared state on the new side.
 
 use super::flows::Flows;
 use super::migration::{Interruption, Migration};
@@ -64,8 +67,8 @@ struct Round<'a> {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long the fenced side may take to settle: `REST_MAX` for consumers, and `DRAIN_MAX` for
-/// sources, which contact their origins once per second.
+/// How long the fenced side may take to settle: `SETTLE_TIMEOUT` for consumers, and `DRAIN_TIMEOUT`
+/// for sources, which contact their origins once per second.
 const REST_MAX: Duration = Duration::from_millis(500);
 const DRAIN_MAX: Duration = Duration::from_secs(3);
 /// After this time, a source's position is declared unknown.
@@ -79,7 +82,8 @@ impl<'a> Closer<'a, '_> {
         let hold = self.hold;
         let is_fenced = |it: &Closing<'_>| configs::fence_of(&it.copy.original).is_some();
         if hold.earlier.is_some() || self.streams.iter().any(is_fenced) {
-            // The earlier run may merely be stalled, and about to roll back.
+            // An earlier run may merely be stalled, and about to roll back. Take over its fences,
+            // and wait for its leases to expire.
             let claim = async |it: &mut Closing<'_>| {
                 it.look().await?;
                 if is_fenced(it) {
@@ -109,13 +113,13 @@ impl<'a> Closer<'a, '_> {
         self.fence_and_finish(flows).await.map(drop)
     }
 
-    /// Migrates the consumers of the streams at `places` (ascending indexes) again.
+    /// Migrates the consumers of the streams at `indexes` (ascending) again.
     pub(super) async fn finish_again(&mut self, places: &[usize]) -> Result<()> {
         let ends = self.streams.iter().map(|it| it.copy.state.last_seq);
         self.finish(places, &mut ends.enumerate().collect()).await
     }
 
-    /// Returns the time of the first fence.
+    /// Fences and finishes the streams, group by group. Returns the time of the first fence.
     async fn fence_and_finish(&mut self, flows: &Flows) -> Result<Instant> {
         let hold = self.hold;
         let fenced_at = Instant::now();
@@ -133,7 +137,8 @@ impl<'a> Closer<'a, '_> {
                 fenced_at
             };
             tokio::time::sleep_until(since + REPUBLISHED_WITHIN).await;
-            // After an abort, this group serves again and must be able to republish.
+            // Check for an abort before fencing the next group. After an abort, this group serves
+            // again and must be able to republish into the next.
             let confirm = async || {
                 self.interruption.check()?;
                 hold.confirm().await
@@ -220,7 +225,7 @@ impl<'a> Closer<'a, '_> {
         Err(stream.placed(Failure::permanent(text)))
     }
 
-    /// Runs `step` with retries on the streams at `places` (ascending indexes), or on all streams.
+    /// Runs `step` with retries on the streams at `indexes` (ascending), or on all streams.
     pub(super) async fn for_each(
         &mut self,
         places: Option<&[usize]>,
@@ -318,8 +323,9 @@ impl<'a> Closing<'a> {
         Ok(())
     }
 
-    /// Pauses the consumers and polls them until two readings agree. With `awaits_acks`, they must
-    /// also have no pending acks. Returns the acks seen before the last reading.
+    /// Pauses the consumers and polls them until two readings agree, or until `deadline`. With
+    /// `awaits_acks`, they must also have no pending acks. Returns the acks seen before the last
+    /// reading.
     async fn read_consumers(&mut self, until: Instant, awaits_acks: bool) -> Result<StreamAcks> {
         let own = self.own;
         let stream = self.copy.name();
@@ -439,8 +445,8 @@ impl<'a> Closing<'a> {
         Ok(())
     }
 
-    /// Waits until the original has drained its finished origins. Returns its info and the origins'
-    /// ends.
+    /// Waits until the original has copied everything from its finished origins. Returns its info
+    /// and the origins' last sequences.
     async fn await_drain(&self, round: &Round<'_>) -> Result<(StreamInfo, Ends)> {
         loop {
             let waited = round.began.elapsed();

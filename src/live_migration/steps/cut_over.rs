@@ -1,4 +1,6 @@
-//! The cut-over of all accounts, as one transaction.
+//! The cut-over of all accounts, as one transaction. It *fences* the old streams (the *originals*)
+//! against publishes, and *opens* their *copies* on the new side to clients. The *record* is the
+//! migration's shared state on the new side.
 //!
 //! Invariants
 //! - No copy opens until all copies are proven equal to their fenced originals, and the record says
@@ -25,7 +27,7 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// If a round copies everything within this time, the lag is small enough.
+/// If a round of copying catches up within this time, the lag is small enough for the cut-over.
 const SHORT_ROUND: Duration = Duration::from_millis(200);
 const ROUNDS_MAX: u32 = 4;
 /// How long a rollback waits for the record when it could also proceed without it.
@@ -70,6 +72,7 @@ async fn close_and_open<'a>(
     let Some((mut followers, surveys)) = prepared.transpose()?.flatten() else {
         return Ok(None);
     };
+    // Lift the rate limit for the cut-over. All accounts share the throttle.
     accounts[0].sides.load.rate.set(None);
     let mut streams = Vec::new();
     for follower in &mut followers {
@@ -87,7 +90,8 @@ async fn close_and_open<'a>(
         surveys[place.expect("it is one of them")].kinds(own)
     };
     let hold = CutOverLock::take(accounts, kinds, fenced.unwrap_or(0), Phase::Closing).await?;
-    // Only in this case is it certain, without reading the record, that no copy is open.
+    // If no other cut-over is under way, it is certain that no copy is open, even without reading
+    // the record.
     let mut is_alone = fenced.is_none() && hold.earlier.is_none_or(|it| it == Phase::Open);
     let decided = async {
         let mut closer = Closer {
@@ -213,7 +217,8 @@ async fn prepare<'a>(
     }
 }
 
-/// Catches up and verifies each copy, then returns a fresh survey.
+/// Catches up and verifies each copy, then returns a fresh survey (the list of the account's
+/// streams, and whether each can move).
 async fn get_ready(follower: &mut Follower<'_>) -> Result<Survey> {
     let own = follower.own;
     loop {
@@ -242,6 +247,8 @@ async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {
     let mut rounds = 0;
     while rounds < ROUNDS_MAX {
         let began = Instant::now();
+        // `true` means that the round has caught up. Stop after one short such round, or after
+        // `ROUNDS_MAX` in a row.
         rounds = match follower.round_with_progress().await? {
             true if began.elapsed() < SHORT_ROUND => ROUNDS_MAX,
             true => rounds + 1,
@@ -286,8 +293,9 @@ async fn open(stream: &Closing<'_>) -> Result<()> {
     opened.map_err(|it| stream.placed(it))
 }
 
-/// Rolls back so that the old side serves again, if the record allows it. With `is_alone`, proceeds
-/// even if the new side is unreachable. `undone` is the message for a successful rollback.
+/// Rolls back so that the old side serves again, if the record allows it. With `is_sole_run`,
+/// proceeds even if the new side is unreachable. `rollback_message` is the message for a successful
+/// rollback.
 async fn undo(
     hold: &CutOverLock<'_>,
     streams: &[Closing<'_>],
@@ -349,7 +357,8 @@ async fn undo(
     let put_back = old_side::put_back(originals.collect(), hold.epoch).await;
     let republishes = |it: &Closing<'_>| it.copy.original.config.known.republish.is_some();
     if hold.is_lost() && put_back.streams > 0 && streams.iter().any(republishes) {
-        // The old side has no compare-and-set update, so a run can stall just before an update.
+        // The old side has no compare-and-set update, so a run that stalls just before an update
+        // can still apply it after another run's abort.
         let text = "This run's fences or pauses were still in place after the abort. A stream \
                     lacks the messages that were republished into it while it was fenced";
         report.tell("note", text, json!({}));

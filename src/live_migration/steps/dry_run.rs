@@ -177,7 +177,8 @@ async fn find_core_publishers(
     let found = Rc::new(RefCell::new(BTreeMap::new()));
     let mut subscriptions = Vec::new();
     for original in streams.iter().map(|it| &it.original) {
-        // A catch-all subscription would also capture the requests and deliveries of other clients.
+        // Skip subjects that overlap the API. Such a broad subscription would also capture the
+        // requests and deliveries of other clients.
         for subject in original
             .config
             .known
@@ -208,7 +209,8 @@ async fn find_core_publishers(
     Ok(found.take())
 }
 
-/// Extrapolates from a short read of the largest stream, separately for consumer reads and gets.
+/// Estimates the copying time from a short read of the largest stream. Streams that are read
+/// through a consumer and those that are read with gets are estimated separately.
 async fn estimate_seconds(accounts: &[Migration], surveys: &[Survey]) -> Result<u64> {
     let mut seconds = 0;
     for way in [false, true] {

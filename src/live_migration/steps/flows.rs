@@ -1,8 +1,9 @@
 //! Orders the streams of a cut-over by the flow of messages between them.
 //!
-//! A source catches up on missed messages, so its stream only has to be finished after its origin.
-//! A message republished into a stream that is fenced or not yet open is lost, however. A stream is
-//! therefore fenced after all streams that republish into it, and opened before them.
+//! A source catches up on missed messages, so its stream only has to be *finished* (copied to its
+//! end) after its origin, the stream that it reads. A message republished into a stream that is
+//! *fenced* (closed to publishers) or not yet open is lost, however. A stream is therefore fenced
+//! after all streams that republish into it, and opened before them.
 
 use super::closing::Closing;
 use super::origins::{id_of, look_up};
@@ -20,11 +21,12 @@ pub(super) struct Flows {
     pub(super) upstream: Groups,
     /// All other streams. They are fenced together, and finished group by group.
     pub(super) others: Groups,
+    /// The order in which the copies are opened.
     pub(super) opening: Groups,
 }
 
 impl Flows {
-    /// Computes the order. Also sets each stream's `turn` and `origins`.
+    /// Computes the order. Also sets each stream's `unfence_order` and `origins`.
     pub(super) async fn find(streams: &mut [Closing<'_>]) -> Flows {
         let mut by_name: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (place, it) in streams.iter().enumerate() {
@@ -37,6 +39,8 @@ impl Flows {
             let mut certain = BTreeMap::new();
             let mut possible = BTreeSet::new();
             for origin in stream.copy.original.config.known.origins() {
+                // `None` for an origin in the same account. `Some(None)` for an external origin
+                // that cannot be reached, which may be any stream of that name.
                 let created = match origin.external {
                     Some(_) => Some(
                         look_up(stream.own, origin)
@@ -67,7 +71,8 @@ impl Flows {
         let by_sources = feeders.clone();
         for (place, own) in feeders.iter_mut().enumerate() {
             let subjects = configs::own_subjects(&all[place].copy.original);
-            // Imports are invisible to a client. Only the messages that came through one reveal it.
+            // A client cannot see the imports between accounts. A republisher in another account is
+            // only revealed by the headers of the messages that it has sent.
             let seen = &all[place].copy.verified.sightings().republishers;
             let feeds = |other: &usize| {
                 if is_near(place, *other) {
@@ -143,7 +148,7 @@ pub(super) fn republishes_into(stream: &StreamConfig, subjects: &[String]) -> bo
     subjects.iter().any(|it| overlap(it, &pattern))
 }
 
-/// Sorts `left` topologically into groups. Streams that form a cycle come last, in one group.
+/// Sorts `remaining` topologically into groups. Streams that form a cycle come last, in one group.
 fn in_order(mut left: BTreeSet<usize>, feeders: &[BTreeSet<usize>]) -> Groups {
     let mut groups = Groups::new();
     while !left.is_empty() {

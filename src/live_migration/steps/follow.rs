@@ -1,4 +1,6 @@
-//! Copies the streams, and keeps the copies up to date.
+//! Copies the old side's streams (the *originals*) to the new side, and keeps the copies up to
+//! date. A *run* is one invocation of the command, and a later run can take streams over from an
+//! earlier one.
 //!
 //! Work proceeds in rounds. Each round reads the state of all streams with one list request, and
 //! gives a time slice to those that changed. An idle stream thus costs the old side neither a
@@ -96,6 +98,8 @@ impl<'a> Follower<'a> {
         let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
         runs::claim(own, &survey.kinds(own), &names).await?;
         for name in &survey.stale {
+            // This deletes the stale copy. `true` says that a missing original was deleted, not
+            // lost.
             persist(async || stream_status(own, name, true).await).await?;
         }
         let mut follower = Follower {
@@ -126,7 +130,7 @@ impl<'a> Follower<'a> {
         Ok(follower)
     }
 
-    /// Follows until later runs have taken over all streams. Calls `note_level` when first caught
+    /// Follows until later runs have taken over all streams. Calls `on_caught_up` when first caught
     /// up.
     async fn follow(&mut self, note_level: &dyn Fn()) -> Result<()> {
         let report = &self.own.report;
@@ -230,7 +234,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Gives each copy one time slice.
+    /// Gives each copy one time slice. Returns whether all copies have caught up.
     async fn round(&mut self) -> Result<bool> {
         let own = self.own;
         let failure = &Cell::new(None);
@@ -305,14 +309,15 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Starts following a stream that was created on the old side since the survey, if it
-    /// qualifies.
+    /// Starts following a stream that was created on the old side since this run started, if it is
+    /// selected and can move.
     async fn consider(&mut self, name: &str) -> Result<()> {
         let is_known = self.copies.contains_key(name) || self.ignored.contains(name);
         let is_own = self.own.selection.selects(name) && !self.own.run.has_lost(name);
         if is_known || !is_own || is_of_mqtt(name) {
             return Ok(());
         }
+        // `true` says that a missing original was deleted, not lost.
         match stream_status(self.own, name, true).await?.0 {
             StreamStatus::Movable(stream) => self.adopt(stream.original),
             StreamStatus::Absent | StreamStatus::Orphan => {}

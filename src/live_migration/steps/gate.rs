@@ -2,7 +2,8 @@
 //!
 //! Invariants
 //! - The dry run, `--verify` and the cut-over all get their verdict from [`check`].
-//! - The check never takes a stream over from a following run.
+//! - The check never takes a stream over from a *following* run: another invocation of the command,
+//!   which is keeping the copies up to date.
 
 use super::flows::republishes_into;
 use super::migration::Migration;
@@ -72,6 +73,7 @@ pub(super) async fn check(accounts: &[Migration], report: &Report) -> Result<(Ve
         let has_room = new_side::check(own, &mut survey).await?;
         let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
         runs::load(own, &names).await?;
+        // `&` does not short-circuit, so that every obstacle is reported.
         let is_clear = has_room & report_obstacles(own, &survey).await?;
         let repeats = repeats::announce(own, &survey.movable).await?;
         Ok((survey, is_clear, repeats))
@@ -83,8 +85,8 @@ pub(super) async fn check(accounts: &[Migration], report: &Report) -> Result<(Ve
     Ok((results.into_iter().map(|it| it.0).collect(), is_clear))
 }
 
-/// Reports the obstacles that changes on the old side can introduce. Returns `true` if there are
-/// none.
+/// Reports the obstacles that can appear at any time, through changes on the old side. Returns
+/// `true` if there are none.
 pub(super) async fn report_obstacles(own: &Migration, survey: &Survey) -> Result<bool> {
     let answers = survey
         .movable

@@ -1,4 +1,4 @@
-//! Checks that an account's two logins belong to the same account.
+//! Checks that the logins on the old and the new side belong to the same account.
 //!
 //! With swapped logins, a migration would give one tenant's messages to another.
 
@@ -32,7 +32,8 @@ pub(super) async fn check(own: &Migration, has_other_accounts: bool) -> Result<b
                 "The account on the {side} side is unknown, because its user gets no reply to \
                  {USER_INFO}. Allow that user to publish there"
             );
-            // The name in the accounts file substitutes for the unknown name.
+            // With several accounts, proceed only if the name that is known equals the account's
+            // name in the accounts file.
             let known = old.as_ref().or(new.as_ref());
             if !has_other_accounts || known.map(String::as_str) == own.report.account() {
                 own.report.warn(text);
@@ -55,7 +56,8 @@ async fn account_of(side: &Side) -> Result<Option<String>> {
             Ok(reply["data"]["account"].as_str().map(str::to_owned))
         }
         Err(_) => {
-            // A denied request must not be reported as the cause of a later failure.
+            // Clear the server's error, because a denied request must not be reported as the cause
+            // of a later failure.
             connection.refusal.take();
             connection.check().map(|()| None)
         }

@@ -1,8 +1,8 @@
 //! Handles the streams and consumers that applications create or delete during the cut-over.
 //!
-//! Some applications do that constantly, so waiting for a quiet moment would never end. The
-//! cut-over catches up once. A later change is equivalent to one just after the opening, and the
-//! watch step reports it.
+//! Some applications do that constantly, so waiting for a quiet moment would never end. So the
+//! cut-over handles such changes only once. A later change is equivalent to one just after the new
+//! side has opened, and the `watch` step reports it.
 
 use super::closing::{Closer, Closing};
 use super::flows::Flows;
@@ -19,7 +19,8 @@ use serde_json::Value;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum size of a new stream that is copied while the other streams are fenced.
+/// Maximum size of a new stream that is copied while the other streams are fenced (closed to
+/// publishers).
 pub(super) const LATE_BYTES_MAX: u64 = 4 << 20;
 
 pub(super) struct LateChanges<'a, 's> {
@@ -45,6 +46,7 @@ impl<'a> LateChanges<'a, '_> {
         let (deleted, kept): (Vec<_>, Vec<_>) = streams.iter().partition(|it| it.is_deleted);
         let each = deleted.iter().map(async |stream| {
             let name = stream.copy.name();
+            // Keep the copy if a new stream of the same name has taken it over.
             if !(kept.iter()).any(|it| std::ptr::eq(it.own, stream.own) && it.copy.name() == name) {
                 persist(async || stream.own.sides.delete_copy(name).await).await?;
                 let text = "was deleted during the cut-over, so its copy is deleted";
@@ -119,6 +121,7 @@ impl<'a> LateChanges<'a, '_> {
 
 /// Admits a new stream to the cut-over. Returns `None` if it has already been deleted again.
 async fn admit<'a>(own: &'a Migration, name: &str) -> Result<Option<Closing<'a>>> {
+    // `true` says that a missing original was deleted, not lost.
     let why = match persist(async || stream_status(own, name, true).await)
         .await?
         .0

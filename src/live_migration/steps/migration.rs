@@ -1,5 +1,5 @@
-//! Per-account state that all steps share: the two sides, the user's options, and the observed
-//! acks.
+//! Per-account state that all steps share: the two sides (the old and the new servers), the user's
+//! options, and the acks that workers were seen to send.
 
 use super::runs::OwnRun;
 use crate::arguments::{MigrationOptions, Selection};
@@ -36,8 +36,8 @@ pub(super) struct Migration {
 /// The streams that this run migrates in any account, identified by name and creation time.
 pub(super) type Moving = RefCell<BTreeSet<(String, Time)>>;
 
-/// The first SIGINT, SIGTERM or SIGHUP stops a step gracefully. A second SIGINT or SIGTERM kills
-/// the process.
+/// Records whether a signal has arrived. The first SIGINT, SIGTERM or SIGHUP stops a step
+/// gracefully. A second SIGINT or SIGTERM kills the process.
 pub(super) struct Interruption(Arc<AtomicBool>);
 
 impl Migration {
@@ -136,5 +136,6 @@ fn ignores_hangups() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|it| it.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|it| u64::from_str_radix(it.trim(), 16).ok());
+    // Bit 0 of the mask stands for signal 1.
     mask.is_some_and(|it| it & 1 << (SIGHUP - 1) != 0)
 }

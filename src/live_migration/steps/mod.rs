@@ -1,4 +1,5 @@
-//! The steps of a migration, each applied to all streams.
+//! The steps of a migration, each applied to all streams. A *run* is one invocation of the command.
+//! To *fence* an old stream is to close it to publishers.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -49,7 +50,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Returns the exit code.
+/// Runs the migration, and returns the exit code.
 pub(crate) async fn run(arguments: Arguments, report: Report) -> u8 {
     match perform(arguments, &report).await {
         Ok(is_complete) => u8::from(!is_complete),
@@ -87,6 +88,7 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
         Ok((old, new, selection, report))
     });
     let accounts = all(each).await?;
+    // Only `--abort` can run without a new side.
     if accounts.iter().any(|it| it.1.is_none()) {
         let old_sides = accounts
             .iter()
@@ -123,7 +125,8 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
         Mode::CutOver => cut_over::run(&accounts, report, &Interruption::listen()?).await,
         Mode::Abort => abort::run(&accounts, report).await,
     };
-    // The last acks, responses and consumer deletions are still buffered.
+    // The last acks, responses and consumer deletions are still buffered, so flush them before
+    // exiting.
     let sides = accounts
         .iter()
         .flat_map(|it| [&it.sides.old, &it.sides.new]);

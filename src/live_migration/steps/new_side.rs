@@ -1,5 +1,5 @@
-//! Checks that the new side can host the streams, given their subjects, placements and sizes, and
-//! that its clock is correct.
+//! Checks that the new side (the target servers) can host the streams, given their subjects,
+//! placements and sizes. Also checks its clock.
 
 use super::migration::Migration;
 use super::survey::{Movable, Survey, report_clock_skew};
@@ -21,6 +21,7 @@ pub(super) async fn check(own: &Migration, survey: &mut Survey) -> Result<bool> 
     for storage in [Storage::File, Storage::Memory] {
         is_clear &= check_capacity(own, &survey.movable, storage).await?;
     }
+    // `&` does not short-circuit, so that every obstacle is reported.
     Ok(is_clear & check_clocks(own, &survey.movable).await?)
 }
 
@@ -135,7 +136,7 @@ async fn check_capacity(own: &Migration, streams: &[Movable], storage: Storage) 
     let all = needs().fold(0, u64::saturating_add);
     let largest = needs().max().unwrap_or(0);
     let account: Value = persist(async || own.sides.new.ask("INFO", &Value::Null).await).await?;
-    // The migration record is a stream too.
+    // The migration's record, which holds its shared state, needs a stream too.
     let record = persist(async || own.sides.new.stream(RECORD_NAME).await).await?;
     let new = uncopied as u64 + u64::from(record.is_none());
     let streams_max = account["limits"]["max_streams"]
@@ -167,7 +168,7 @@ async fn check_capacity(own: &Migration, streams: &[Movable], storage: Storage) 
 
 /// Returns whether the clocks allow a cut-over.
 async fn check_clocks(own: &Migration, streams: &[Movable]) -> Result<bool> {
-    // Existing copies already show the new side's time, which `gate` compares.
+    // Probe only if no copy exists yet. Otherwise `gate` takes the new side's time from the copies.
     let first = streams
         .first()
         .filter(|_| streams.iter().all(|it| it.copy.is_none()));

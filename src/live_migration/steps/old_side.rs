@@ -1,4 +1,6 @@
-//! The only changes that a migration makes on the old side: pauses, fences, and their removal.
+//! The only changes that a migration makes on the old side: pausing consumers, fencing streams, and
+//! undoing both. A *fence* replaces a stream's subjects with an unused one, so that it accepts no
+//! more publishes.
 
 use crate::client::{ConsumerInfo, REQUESTS_MAX, Side, StreamInfo, is_at_least};
 use crate::copy::{configs, is_feed};
@@ -10,8 +12,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_api::errors::{CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
 
-/// A sentinel that no user would choose, so any run can distinguish a migration's pause from a
-/// user's.
+/// A pause deadline that no user would choose, so any run can distinguish a migration's pause from
+/// a user's.
 const PAUSED_UNTIL: &str = "2222-02-22T22:22:22Z";
 /// Headers of a barrier publish. No stream has this sequence, so the message is always rejected.
 const BARRIER: &[u8] = b"NATS/1.0\r\nNats-Expected-Last-Sequence: 4611686018427387904\r\n\r\n";
@@ -20,8 +22,9 @@ const QUIET: Duration = Duration::from_millis(500);
 /// How long a rollback waits for a stream or consumer. A nats-server election takes up to 10 s.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A run removes a fence only within this time of reading it. Once a later run has written its
-/// epoch to the fence and waited twice this time, no earlier run can remove it.
+/// A run (one invocation of the command) removes a fence only within this time of reading it. Once
+/// a later run has written its epoch (its cut-over's number) to the fence and waited twice this
+/// time, no earlier run can remove it.
 pub(super) fn lease(old: &Side) -> Duration {
     Duration::from_secs(1) + 2 * old.round_trip
 }
@@ -70,8 +73,9 @@ pub(super) async fn fence(
 /// Waits until a fenced stream has processed the publishes that it accepted before the fence.
 /// Returns a sequence that the stream will reach with them.
 ///
-/// The response to the update does not guarantee that. The rejection of a barrier publish is
-/// ordered after those publishes, and names the last sequence even if it is not yet committed.
+/// The response to the fencing update does not guarantee that they have been processed. The
+/// rejection of a barrier publish is ordered after those publishes, and names the last sequence
+/// even if it is not yet committed.
 pub(super) async fn await_publishes(old: &Side, original: &StreamInfo) -> Result<u64> {
     let subject = configs::fence_subject(original.name());
     if !original.config.known.no_ack {

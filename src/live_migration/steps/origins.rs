@@ -1,4 +1,5 @@
-//! Cut-over support for mirrors and sources: finds their origins, and the positions of sources.
+//! Cut-over support for mirrors and sources: finds their *origins* (the streams that they copy
+//! from), and the *position* of each source (the last origin sequence that it has copied).
 //!
 //! Origins are finished first. A work queue removes the messages that a source has consumed, so
 //! reading the source before its origin could lose a message from both copies.
@@ -19,8 +20,8 @@ use trunkline_api::config::{External, Retention, StreamSource};
 /// An origin's name, and its API prefix if it is external.
 pub(super) type OriginId = (String, Option<String>);
 
-/// For each quiesced origin: its last sequence, and how long that had been known when the stream's
-/// info was requested.
+/// For each origin that takes no more messages: its last sequence (its *end*), and how long that
+/// had been known when the stream's info was requested.
 pub(super) type Ends = BTreeMap<OriginId, (u64, Duration)>;
 
 /// After this much silence, a source has stored everything that it received.
@@ -70,6 +71,8 @@ pub(super) async fn drained_origin<'a>(own: &Migration, stream: &'a StreamInfo) 
 /// Whether a stream has consumed everything from its quiesced origins, to the extent required.
 pub(super) fn has_drained(stream: &StreamInfo, ends: &Ends) -> bool {
     let mut all = stream.sources.iter().chain(&stream.mirror);
+    // How much evidence is needed depends on the stream: the more its position depends on the
+    // source's info, the stricter the check.
     all.all(|it| match end_of(it, ends) {
         None => true,
         Some(_) if stream.config.known.republish.is_some() => is_level(it, ends),
@@ -95,7 +98,8 @@ pub(super) fn sources_without_position<'a>(
     })
 }
 
-/// The error text for a source with an unknown position. It follows the stream's name.
+/// The error text for a source with an unknown position. The caller puts the stream's name in front
+/// of it.
 pub(super) fn unknown_position(own: &Migration, stream: &str, origin: &str) -> String {
     format!(
         "it is not known how far it has copied {origin}. Let the old side reach {origin} while \

@@ -7,8 +7,9 @@
 //!    └──► Undoing
 //! ```
 //!
-//! The stream stays in the filling state, and each `STREAM.FILL` session ends the previous one.
-//! Reading and writing within one session is therefore a compare-and-set.
+//! An *epoch* numbers a cut-over attempt. The stream is never opened to clients, and each
+//! `STREAM.FILL` session ends the previous one. Reading and writing within one session is therefore
+//! a compare-and-set.
 //!
 //! Invariants
 //! - No copy opens unless its cut-over is `Opening`, and that phase is irreversible.
@@ -39,7 +40,8 @@ use trunkline_log::{Change, NewMessage};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
-    /// The selections of following runs that cover only some streams, or drop placements.
+    /// The selections of the runs that follow (keep copies up to date). Only those that cover just
+    /// some streams, or drop placements, are listed.
     followed: Vec<Selection>,
     cut_overs: Vec<CutOver>,
     /// Oldest first.
@@ -129,7 +131,8 @@ pub(super) async fn remember(own: &Migration) -> Result<()> {
 
 impl<'a> CutOverLock<'a> {
     /// Acquires the cut-over of `accounts`, even from a stalled run. The new epoch exceeds
-    /// `fenced`, the highest epoch in any fence. `phase` is `Closing`, or `Undoing` for an abort.
+    /// `max_fence_epoch`, the highest epoch in any fence. `phase` is `Closing`, or `Undoing` for an
+    /// abort.
     pub(super) async fn take(
         accounts: &'a [Migration],
         kinds: impl Fn(&Migration) -> Vec<(Storage, i64)>,
@@ -144,6 +147,7 @@ impl<'a> CutOverLock<'a> {
             .iter()
             .flat_map(|it| &it.cut_overs)
             .map(|it| it.epoch);
+        // The epoch exceeds every known one, and is at least the current time in microseconds.
         let epoch = (epochs.fold(fenced, u64::max) + 1).max(wall_nanos() / 1000);
         let decider = accounts[0].report.account().map(str::to_owned);
         let earlier = Cell::new(None);
@@ -183,6 +187,7 @@ impl<'a> CutOverLock<'a> {
         for (own, mut record) in accounts.iter().zip(records) {
             take(own, &mut record).map_err(|it| own.report.placed(it))?;
         }
+        // Write the deciding record first.
         for group in [&accounts[..1], &accounts[1..]] {
             let each = for_accounts(group, async |own| {
                 let kinds = kinds(own);
@@ -238,7 +243,8 @@ impl<'a> CutOverLock<'a> {
         let first = &self.accounts[0];
         let decide = |record: &mut Record| {
             let mut all = record.cut_overs.iter_mut();
-            // If there is none, an abort ended it, and this run may have set fences since.
+            // If the record has no such cut-over, an abort has ended it, and this run may have set
+            // fences since.
             Ok(
                 match all.find(|it| it.selection.overlaps(&first.selection)) {
                     Some(own) if own.epoch != self.epoch || own.phase == Phase::Opening => {
@@ -266,7 +272,7 @@ impl<'a> CutOverLock<'a> {
         .await
     }
 
-    /// Removes the cut-over from the records. With `is_over`, also ends the following of its
+    /// Removes the cut-over from the records. With `is_finished`, also ends the following of its
     /// streams.
     pub(super) async fn end(&self, is_over: bool) -> Result<()> {
         if is_over {
@@ -420,8 +426,9 @@ pub(super) async fn change_with<T>(
 
 async fn create(new: &Side, kinds: &Kinds) -> Result<()> {
     let mut result = Ok(());
-    // A limit reserves storage that the copies may need, but an account can require one. The
-    // server does not apply it to a stream that is being filled.
+    // A `max_bytes` limit reserves storage that the copies may need, but an account can require
+    // one. The server does not apply it to a stream that is being filled.
+    // For each option, try without `max_bytes` (-1) first, and then with the smallest limit.
     let attempts = kinds.iter().flat_map(|kind| [(kind, -1), (kind, 1)]);
     for ((storage, replicas), max_bytes) in attempts {
         let mut config = own_config(RECORD_NAME, *storage, *replicas);

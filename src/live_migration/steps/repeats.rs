@@ -1,9 +1,10 @@
 //! Predicts how many finished (acked) messages a cut-over would redeliver.
 //!
-//! These are the finished messages above a consumer's ack floor whose acks no run has seen. Workers
-//! keep acking during the count, so the acks are newer than the consumer info, and the count can be
-//! too low. It is never too high, so it never blocks a healthy system. The cut-over takes an exact
-//! count after pausing the consumers, and rolls back if that exceeds the limit.
+//! These are the finished messages above a consumer's ack floor whose acks no run of the command
+//! has seen. The code calls such redeliveries *repeats*. Workers keep acking during the count, so
+//! the acks are newer than the consumer info, and the count can be too low. It is never too high,
+//! so it never blocks a healthy system. The cut-over takes an exact count after pausing the
+//! consumers, and rolls back if that exceeds the limit.
 
 use super::migration::Migration;
 use super::survey::Movable;
@@ -55,8 +56,8 @@ pub(super) async fn announce(own: &Migration, streams: &[Movable]) -> Result<u64
     Ok(all(each).await?.into_iter().sum())
 }
 
-/// Counts redeliveries per consumer. Busy workers constantly ack out of order, so only a gap that
-/// is still open at `deadline` counts.
+/// Counts redeliveries per consumer. Busy workers constantly ack out of order, so a consumer counts
+/// only if the gap above its ack floor is still open at `deadline`.
 async fn lasting_repeats(
     own: &Migration,
     stream: &Movable,

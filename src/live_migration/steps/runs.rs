@@ -1,4 +1,5 @@
-//! Coordination between the runs of a migration, which share nothing but the record.
+//! Coordination between the *runs* of a migration (invocations of the command). They share nothing
+//! but the *record*, which is stored in a stream on the new side.
 //!
 //! A run that copies *claims* its streams in the record, and saves its progress there a few times
 //! per second: how far each copy is verified, and the acks it has seen. A later run inherits both,
@@ -11,8 +12,8 @@
 //!
 //! Invariants
 //! - A stream belongs to the last run in the record that selected it.
-//! - A run loads only after two more saves by the other run, the second of which started after its
-//!   own subscription. No ack is therefore missed between two overlapping runs.
+//! - A run loads only after two more saves by the other run, the second of which started after the
+//!   loading run subscribed to the acks. No ack is therefore missed between two overlapping runs.
 //! - No run claims the streams of a cut-over that is still saving, because it would write to their
 //!   copies.
 
@@ -45,7 +46,8 @@ const TAKEN_OVER: &str = "another run has taken over";
 pub(super) struct Run {
     id: u64,
     pub(super) selection: Selection,
-    /// See [`Side::identity`](crate::client::Side::identity).
+    /// The old side's identity when this run last saved. See
+    /// [`Side::identity`](crate::client::Side::identity).
     pub(super) old_side: String,
     saves: u64,
     is_cutting_over: bool,
@@ -197,7 +199,7 @@ async fn await_saves(own: &Migration) -> Result<bool> {
 pub(super) async fn keep_saving<T>(accounts: &[Migration]) -> T {
     let each = accounts.iter().map(async |own| {
         loop {
-            // Scale the pause, so that other runs get time for their updates on a slow link too.
+            // Scale the interval, so that other runs get time for their updates on a slow link too.
             sleep(SAVE_EVERY + 4 * own.sides.new.round_trip).await;
             if let Err(failure) = save(own, false).await
                 && !failure.is_passing
@@ -228,13 +230,15 @@ async fn save(own: &Migration, has_ended: bool) -> Result<()> {
     let write = async |changed: &BTreeMap<String, String>| {
         let step = |record: &mut Record| {
             let Some(index) = own.run.index_in(record) else {
-                // An abort or a cut-over has ended the migration.
+                // An abort or a cut-over has ended the migration. Report a successor that selects
+                // all streams.
                 return Ok((vec![Selection::default()], Vec::new()));
             };
             let run = &mut record.runs[index];
             run.saves += 1;
             run.has_ended |= has_ended;
-            // A cut-over keeps the copy of a stream that the old side loses in a restart.
+            // Do not update the identity during a cut-over. A stream that the old side loses in a
+            // restart then counts as lost rather than deleted, and its copy is kept.
             if let Some(old_side) = old_side.clone().filter(|_| !run.is_cutting_over) {
                 run.old_side = old_side;
             }

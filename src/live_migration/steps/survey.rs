@@ -1,4 +1,4 @@
-//! Classifies the old side's streams as movable, already moved, or blocked.
+//! Classifies the old side's streams (the *originals*) as movable, already moved, or blocked.
 
 use super::migration::Migration;
 use super::record;
@@ -67,6 +67,8 @@ impl Survey {
         let runs = persist(async || record::read(&own.sides.new).await)
             .await?
             .runs;
+        // A missing stream was deleted, rather than lost, if the old side is still the one that the
+        // last run saw.
         let was_deleted = |name: &str| {
             let last = runs.iter().rfind(|it| it.selection.selects(name));
             is_intact && last.is_some_and(|it| it.old_side == identity)
@@ -114,8 +116,8 @@ impl Survey {
         Ok(survey)
     }
 
-    /// The storage types and replica counts that the account likely allows for the record, safest
-    /// first.
+    /// The storage types and replica counts that the account likely allows for the stream of the
+    /// migration's record, safest first.
     pub(super) fn kinds(&self, own: &Migration) -> Vec<(Storage, i64)> {
         let originals = self
             .movable
@@ -216,7 +218,8 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
             _ => {}
         }
     }
-    // Detects a missing permission without ending any session.
+    // Send a fill request for a stream that does not exist. That detects a missing permission
+    // without ending any real fill session.
     let asked = new
         .order("STREAM.FILL.TRUNKLINE_MIGRATE_NONE", &Value::Null)
         .await;
@@ -230,7 +233,7 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
 
 /// Classifies a stream. Also returns whether the new side has a *stale* copy, whose original a
 /// client deleted. `was_deleted` says whether a missing original counts as deleted rather than
-/// lost. A run that has claimed the stream deletes a stale copy.
+/// lost. If this run has claimed the stream, the function also deletes a stale copy.
 pub(super) async fn stream_status(
     own: &Migration,
     name: &str,

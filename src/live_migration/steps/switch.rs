@@ -15,6 +15,7 @@ pub(super) fn check(command: &str) -> Result<()> {
         .all(|it| it.is_alphanumeric() || "./_-".contains(it));
     let mut shell = Command::new("sh");
     let test = r#"case $1 in */*) [ -x "$1" ] ;; *) command -v -- "$1" ;; esac"#;
+    // Only a plain program name can be checked. For anything else, check just that `sh` exists.
     shell.args(["-c", test, "sh", if is_plain { program } else { "sh" }]);
     match shell.stdout(Stdio::null()).status() {
         Ok(status) if status.success() => command.split_whitespace().try_for_each(check_script),
@@ -72,7 +73,8 @@ pub(super) fn begin(command: &str) -> Result<Child> {
         .map_err(|error| Failure::from(error).at("The switch could not be started: sh"))
 }
 
-/// Polls the command's exit status. Returns `None` while it is running.
+/// Polls the command's exit status, and sets `switch` to `Ok(None)` once it has exited. Returns
+/// `None` while the command is running, or if there is none.
 pub(super) fn result(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
     let status = match switch {
         Ok(child) => child.as_mut()?.try_wait().transpose()?,

@@ -1,8 +1,9 @@
 //! After the cut-over: switches the clients, and monitors the old side's accounts.
 //!
-//! An application that declares its stream on the old side removes the fence or creates a new
-//! stream. The watch fences both, and reports each message that arrived in between. It also
-//! forwards the acks, naks and terminations that workers still send to the old side.
+//! An application that declares its stream on the old side either removes the *fence* that closes
+//! the stream to publishers, or creates a new stream. The watch fences the stream in both cases,
+//! and reports each message that arrived in between. It also forwards the acks, naks and
+//! terminations that workers still send to the old side.
 
 use super::closing::Closing;
 use super::migration::{Interruption, Migration};
@@ -61,7 +62,7 @@ pub(super) struct Watched {
 struct QueueCounts {
     /// The queue's message count at the cut-over, minus the removals already reported.
     messages: u64,
-    /// Number of acks seen by the cut-over.
+    /// The number of acks that had been seen at the time of the cut-over.
     finished: u64,
     consumers: usize,
 }
@@ -322,7 +323,7 @@ impl Watched {
     }
 
     /// Reports the consumers that clients have created and the messages that they have removed.
-    /// Unless `is_due`, lists the consumers only if their count has changed.
+    /// Unless `must_list_consumers` is set, lists the consumers only if their count has changed.
     async fn compare_with(
         &mut self,
         before: &StreamInfo,
