@@ -1,4 +1,4 @@
-//! When a stream's buffers and tables release memory. *Both paths.*
+//! Decides when a stream's buffers and tables release memory. *Hot path* and *Control path*.
 //!
 //! A client can have very many streams, and no limit accounts for unused buffer capacity. Buffers
 //! therefore do not keep their peak size.
@@ -15,8 +15,8 @@ pub fn shrink<T>(queue: &mut VecDeque<T>) {
     }
 }
 
-/// Whether a list or table should shrink to twice its length. This happens rarely enough that the
-/// cost amortises to a few moves per removal.
+/// Whether a list or table should shrink to a capacity of twice its length. This happens rarely
+/// enough that the cost amortises to a few moves per removal.
 pub fn is_oversized(len: usize, capacity: usize) -> bool {
     capacity > 8 * len + 8
 }

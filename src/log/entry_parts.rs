@@ -1,7 +1,8 @@
 //! The changes that a leader has recorded for its next Raft entry. *Hot path* of replicated
 //! streams.
 //!
-//! Changes are encoded once, directly into the buffers that the group then sends and writes.
+//! Changes are encoded once, directly into the buffers (the entry's parts) that the Raft group then
+//! sends and writes.
 //!
 //! Invariant: a part starts with one byte reserved for the group, followed by whole changes. Only a
 //! part with a single change may exceed [`EntryParts::PART_BYTES`].
@@ -43,6 +44,7 @@ impl EntryParts {
     fn begin_part(&mut self, needed: usize, expected: usize) {
         let left = expected.saturating_sub(self.bytes);
         let mut part = Vec::with_capacity(1 + left.min(EntryParts::PART_BYTES).max(needed));
+        // The byte reserved for the Raft group.
         part.push(0);
         let before = std::mem::replace(&mut self.last, part);
         if !before.is_empty() {
@@ -50,8 +52,8 @@ impl EntryParts {
         }
     }
 
-    /// Returns the parts in order. Excess capacity is trimmed, because only their lengths are
-    /// accounted for.
+    /// Returns the parts in order. Excess capacity is trimmed, because memory accounting only
+    /// counts the parts' lengths.
     pub fn into_parts(self) -> impl Iterator<Item = Vec<u8>> {
         let last = Some(self.last).filter(|part| !part.is_empty());
         self.full.into_iter().chain(last).map(|mut part| {

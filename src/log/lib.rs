@@ -8,7 +8,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`testing`] | a simulated disk, and a model of the log |
-//! | `recovery` | opens a log from its files: [`Opening`] |
+//! | `recovery` | opens a log from its files: [`LogOpener`] |
 //! | `log` | dispatches each change to the components below: [`Log`] |
 //! | `files` | writes, reads, caches, compacts, erases, and takes checkpoints |
 //! | [`tap`] | records changes for the archive |
@@ -17,7 +17,7 @@
 //! | `messages` | indexes and searches messages by sequence and subject: [`Messages`] |
 //! | `states` | holds the values of the states |
 //! | `losses` | lists what the stream has lost: [`Losses`] |
-//! | `report` | describes damage: [`Report`] |
+//! | `report` | describes damage: [`DamageReport`] |
 //! | `format` | encodes records, checkpoints, changes and file operations |
 //! | [`buffers`] | decides when buffers release memory |
 //!
@@ -26,23 +26,25 @@
 //! - [`Log::append`] stores a message and returns its sequence. The stream decides beforehand
 //!   whether to accept it, and afterwards enforces its limits with [`Log::remove`].
 //! - [`Messages::next`] finds messages by filter, and [`Log::get`] reads one. If its bytes are not
-//!   in memory, the result is [`Lookup::Reading`], and the caller retries in a later turn.
+//!   in memory, the result is [`Lookup::Reading`], and the caller retries in a later turn (pass of
+//!   the shard's event loop).
 //! - [`Log::read_from`] and [`Log::read_matching`] iterate over a range of in-memory messages with
 //!   a single lookup.
 //! - Every response of the stream depends on a [`Position`]: the end of the log after the change
 //!   that it reports. The response is sent once [`Log::durable`] has reached that position.
-//! - Long-running work is done in slices. [`Found::More`], or `None` where documented, means that
-//!   the caller must call again in a later slice with the same value.
+//! - Long-running work is done in slices, which are bounded amounts of work.
+//!   [`SearchResult::More`], or `None` where documented, means that the caller must call again in a
+//!   later slice, with the same cursor.
 //! - Searches count their work in [`Messages::meter`]. A loop over searches stops at
-//!   [`Messages::slice`].
+//!   [`Messages::slice_end`].
 //! - A file log needs [`Log::flush`] at the end of any turn in which something depends on it.
-//!   [`Log::take_orders`] then yields the file operations, and [`Log::completed`] accepts their
-//!   results. [`Opening`] opens a log from existing files.
+//!   [`Log::take_requests`] then yields the file operations, and [`Log::handle_completion`] accepts
+//!   their results. [`LogOpener`] opens a log from existing files.
 //! - Failed file operations are retried after [`Log::retry`], which the owner calls once per second
-//!   while [`Log::wants_retry`].
+//!   while [`Log::needs_retry`].
 //! - A log may be one of several replicas. See `replication.rs`.
 //! - [`LogViews::open`] gives a point-in-time view of the messages, unaffected by later removals.
-//! - Records stay cached until [`LogCache::free`] evicts them.
+//! - Records stay cached until [`LogCache::evict`] evicts them.
 //!
 //! Design decisions:
 //!
@@ -124,7 +126,7 @@ pub type Sequence = u64;
 /// to overflow from there.
 pub const CHOSEN_SEQUENCE_MAX: Sequence = (1 << 63) - 1;
 
-/// A file with a higher sequence is damaged.
+/// The highest valid sequence. A record with a higher one counts as damaged.
 const SEQUENCE_MAX: Sequence = CHOSEN_SEQUENCE_MAX + (1 << 62);
 
 /// Maximum combined size of a message's subject, headers and payload. Streams reject larger
@@ -166,6 +168,7 @@ impl<'a> Stored<'a> {
     }
 
     pub fn payload(&self) -> &'a [u8] {
+        // Omit the trailing CR LF.
         let end = self.body.len().saturating_sub(2);
         self.body.get(self.headers_length..end).unwrap_or_default()
     }
@@ -212,7 +215,7 @@ pub struct Removed {
 /// How a message is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// The bytes may remain on disk until their space is reclaimed.
+    /// The message's bytes may remain on disk until their space is reclaimed.
     Plain,
     /// The bytes are overwritten as soon as the removal is durable.
     Erase,

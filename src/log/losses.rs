@@ -1,7 +1,8 @@
 //! The list of a stream's losses. *Control path.*
 //!
-//! The list is the state [`LOSSES_STATE`], so it is stored and replicated with the messages. Every
-//! cause of a loss writes to it, and every report of a loss reads from it.
+//! The list is kept in the log as the state (named value) [`LOSSES_STATE`], so it is stored and
+//! replicated with the messages. Every cause of a loss writes to it, and every report of a loss
+//! reads from it.
 //!
 //! ```text
 //! number of sequences in entries that were dropped from the list, then for each loss:
@@ -17,9 +18,9 @@ use trunkline_base::codec::{Put, Take};
 /// The name of the state that holds the list.
 pub const LOSSES_STATE: &[u8] = b".losses";
 
-/// The name of a state which marks that the last messages may be lost. The next leader skips their
-/// sequences, adds the loss to the list, and removes this state. Its value is
-/// [`LossCause::as_state`].
+/// The name of a state whose presence means that the log's last messages may have been lost. The
+/// next leader skips their sequences, adds the loss to the list, and removes this state. Its value
+/// is [`LossCause::as_state`].
 pub const LOSS_STATE: &[u8] = b".loss";
 
 /// The name of a state that a mirror has while it recopies lost messages from its origin.
@@ -36,7 +37,7 @@ pub struct Loss {
     pub cause: LossCause,
     /// A range that includes all lost messages.
     pub sequences: RangeInclusive<Sequence>,
-    /// Nanoseconds since the Unix epoch, as is `last_time`.
+    /// When the loss was found, in nanoseconds since the Unix epoch.
     pub found_at: u64,
     /// The time of the stream's last message when the loss was found.
     pub last_time: u64,
@@ -48,7 +49,7 @@ pub enum LossCause {
     PowerCut = 1,
     /// The files were damaged or missing, and no replica had an intact copy.
     Damage = 2,
-    /// The stream continued although a majority of its replicas could not vouch for their logs.
+    /// The stream continued although a majority of its replicas may have lost part of their logs.
     LostMajority = 3,
     /// A replica's history diverged, so these sequences were each used for two messages.
     Fork = 4,
@@ -65,8 +66,8 @@ impl LossCause {
         }
     }
 
-    /// Whether such a loss covers sequences that messages may have had, rather than messages that
-    /// are known to be gone.
+    /// Whether such a loss is only possible: its range covers sequences that messages may have had.
+    /// Otherwise the messages are known to be gone.
     pub fn is_only_possible(self) -> bool {
         matches!(self, LossCause::PowerCut | LossCause::LostMajority)
     }
@@ -187,8 +188,8 @@ impl Losses {
         self.list.retain(is_lost);
     }
 
-    /// The ranges in which the stream has no messages. Forks are excluded, because their sequences
-    /// now refer to other messages.
+    /// The lost ranges, in which the stream has no messages. Forks are excluded, because their
+    /// sequences now refer to other messages.
     pub fn gaps(&self) -> impl Iterator<Item = &RangeInclusive<Sequence>> + Clone {
         let losses = self.list.iter().filter(|it| it.cause != LossCause::Fork);
         losses.map(|loss| &loss.sequences)

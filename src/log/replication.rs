@@ -1,9 +1,11 @@
 //! The state that a log needs as one of several replicas. *Hot path* of replicated streams.
 //!
-//! A leader's log applies each change immediately, and *records* it. The owner closes the recorded
-//! changes into a Raft *entry*, and reports when that is committed. `Log::durable` then means
-//! committed. With `durability: written`, it also covers entries that are *released* before their
-//! commit. A follower's log receives only committed entries (`Log::apply`).
+//! A leader's log applies each change immediately, and *records* it. The log's owner closes the
+//! recorded changes into a Raft *entry*, and reports when that is committed. `Log::durable` then
+//! means committed. With `durability: written`, it also covers entries that are *released*: a
+//! majority has written them, but not yet synced them. A *read* is a boundary without changes,
+//! which only confirms that the log is still the leader. A follower's log receives only committed
+//! entries (`Log::apply`).
 //!
 //! ```text
 //!             record            close_entry            release             commit
@@ -13,10 +15,10 @@
 //!
 //! Invariants:
 //!
-//! - Files contain only committed changes. A batch ends at an entry boundary, and its file
+//! - Files contain only committed changes. A commit batch ends at an entry boundary, and its file
 //!   operations are held until that entry is committed. A deposed leader therefore just reopens its
 //!   files, as after a crash.
-//! - Each batch records which entries the files then contain, in the state [`MARK_STATE`].
+//! - Each batch records which entries the files then contain, in the state [`APPLIED_STATE`].
 
 use crate::entry_parts::EntryParts;
 use crate::format::changes::Change;
@@ -49,7 +51,8 @@ pub struct Applied {
 #[derive(Debug)]
 pub struct Replication {
     pub(crate) applied: Applied,
-    /// `applied` as of the last submitted batch. `stored` is the same for the last durable one.
+    /// `applied` as of the last submitted commit batch. `stored` is `applied` as of the last
+    /// durable one.
     submitted: Applied,
     stored: Applied,
     /// Counts recorded changes and reads. The log's own housekeeping does not advance it.
@@ -116,7 +119,7 @@ pub(crate) enum Undo {
 }
 
 impl Applied {
-    /// Reads the mark from a log's states. `None` if the log has never been a replica.
+    /// Reads the applied position from a log's states. `None` if the log has never been a replica.
     pub fn among(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Applied> {
         let mut rest = &states.get(MARK_STATE)?.value[..];
         let [group, index, erased_at] = rest.numbers().unwrap_or_default();
@@ -271,7 +274,8 @@ impl Replication {
         let lead = self.lead.as_mut().expect("it leads");
         self.position += 1;
         lead.open.push(change, || {
-            // Estimate the size from recent entries, which are similar in a busy stream.
+            // Estimate the size from recent entries, which are similar in a busy stream, and add 25
+            // %.
             let before = lead
                 .closed
                 .range(lead.released.saturating_sub(1)..)
@@ -282,7 +286,8 @@ impl Replication {
         lead.undo.extend(undo.map(|undo| (self.position, undo)));
     }
 
-    /// Records that a batch is starting, and returns its value for [`MARK_STATE`].
+    /// Records that a batch is starting, and returns the value that the batch stores in
+    /// [`APPLIED_STATE`].
     pub(crate) fn submit_mark(&mut self) -> Vec<u8> {
         self.submitted = self.applied;
         let Applied {
@@ -405,8 +410,8 @@ impl Replicator<'_> {
         }));
     }
 
-    /// Closes the open entry. `propose` receives its changes and returns its index or, if there are
-    /// no changes, the number of a read.
+    /// Closes the open entry. `propose` receives the entry's changes, and returns the entry's Raft
+    /// index. If there are no changes, it returns the id of a read instead.
     pub fn close_entry(&mut self, propose: impl FnOnce(EntryParts) -> u64) {
         let own = &mut *self.own;
         let lead = own.lead.as_mut().expect("it leads");
@@ -469,8 +474,8 @@ impl Replicator<'_> {
         count > 0
     }
 
-    /// Starts leading, with the log's entire content as one uncommitted entry. Only what precedes
-    /// `durable` and the sequence `next` counts as committed.
+    /// Starts leading, with the log's entire content as one uncommitted entry. Only the changes
+    /// before the position `durable`, and the messages before `next`, count as committed.
     pub(crate) fn lead_with_first_entry(&mut self, durable: Position, next: Sequence) {
         self.lead();
         let position = self.own.position;

@@ -18,11 +18,12 @@ pub struct Report {
     pub quarantined: Vec<FileNumber>,
     /// Segments that the log needs but that do not exist.
     pub missing: Vec<FileNumber>,
-    /// Segments that the log had already dropped. They are set aside once no state depends on them.
+    /// Segments that exist although the log had already dropped them. They are quarantined once no
+    /// state depends on them.
     pub unexpected: Vec<FileNumber>,
     /// The locations where records of unknown kind were lost, ascending.
     pub gaps: Vec<FileOffset>,
-    /// The states that may differ from what was last written.
+    /// The states (named values in the log) that may differ from what was last written.
     pub doubts: BTreeMap<Box<[u8]>, Doubt>,
 }
 
@@ -34,8 +35,8 @@ pub type FileOffset = (u32, u32);
 pub enum Doubt {
     /// One of its records was lost, and no later value replaces it.
     Lost,
-    /// There are gaps after its value. Holds the number of changes before the first gap, and before
-    /// the last.
+    /// Records of unknown kind were lost after its value. `first` and `last` are the numbers of its
+    /// changes that precede the first and the last of those gaps.
     Gaps { first: usize, last: usize },
 }
 
@@ -50,7 +51,8 @@ impl Report {
         others == Report::default()
     }
 
-    /// Whether a message or state may be missing. A torn erasure damages only removed data.
+    /// Whether a message or state may be missing. Damaged bytes alone do not count, because an
+    /// interrupted erasure damages only removed data.
     pub fn has_losses(&self) -> bool {
         !self.lost.is_empty() || self.has_lost_structure()
     }

@@ -1,7 +1,8 @@
 //! The values of the *states*: named byte strings that a log stores alongside its messages. *Both
 //! paths.*
 //!
-//! Invariant: the byte count covers all values and their changes.
+//! A state has a full value, followed by changes (opaque deltas). Invariant: the byte count covers
+//! all values and their changes.
 
 use crate::format::checkpoint::SavedState;
 use crate::format::record::Record;
@@ -15,7 +16,8 @@ pub const CONFIG_STATE: &[u8] = b".";
 pub(crate) struct StateValues {
     values: BTreeMap<Box<[u8]>, SavedState>,
     values_bytes: usize,
-    /// States with so many changes that a new value would be smaller.
+    /// The names of states whose changes are larger than their value, so that a new value would
+    /// probably be smaller.
     overgrown: Vec<Box<[u8]>>,
 }
 
@@ -78,6 +80,8 @@ impl StateValues {
         state.changes.push(change.to_vec());
         self.values_bytes += change.len() + VALUE_EXTRA_BYTES;
         let bytes = || state.changes.iter().map(Vec::len).sum::<usize>();
+        // Summing the changes takes linear time, so do it only periodically, or after a large
+        // change.
         let is_long = change.len() > 1024 || state.changes.len() % CHANGES_STEP == 0;
         let is_known = || self.overgrown.last().is_some_and(|last| **last == *name);
         if is_long && bytes() > state.value.len() && !is_known() {

@@ -1,5 +1,6 @@
-//! A *tap* lets a reader on another thread copy a log while it keeps changing. The archive is that
-//! reader. *Control path*, except for recording removals and state changes.
+//! A *tap* lets a reader on another thread copy a log while it keeps changing. That reader is the
+//! archive, which keeps a continuous copy in an object store. *Control path*, except for recording
+//! removals and state changes.
 //!
 //! ```text
 //! Attach ──► Scan, Read ──► Follow, Follow, … ──► a cut ──► Confirm ──► Stored
@@ -8,7 +9,7 @@
 //! ```
 //!
 //! The tap records which states change, and which of the messages already sent to the reader are
-//! removed. It retains no messages, so a slow reader costs the log nothing else.
+//! removed. It retains no messages, so these two lists are all that a slow reader costs.
 //!
 //! Invariant: a reader that has applied all chunks up to a [`Cut`] has the log as of that moment.
 
@@ -20,7 +21,8 @@ use std::collections::BTreeSet;
 /// is a little-endian `u64`.
 pub const ERASED_STATE: &[u8] = b".erased";
 
-/// Number of recorded ranges at which a tap detaches itself.
+/// Maximum number of recorded ranges. Beyond it, the tap is detached, and the reader must start
+/// over.
 const REMOVED_RANGES_MAX: usize = 1 << 18;
 
 /// The changes that a log has recorded for its reader.
@@ -59,8 +61,8 @@ pub enum TapRequest {
     /// Checks that the last cut is fully committed, and that the log was still the leader at that
     /// time.
     Confirm,
-    /// Reports that the last cut is archived, and that the archive has purged its first `erasures`
-    /// erasures.
+    /// Reports that the last cut is archived, and that the archive has applied the first `erasures`
+    /// entries of that cut's list of erasures.
     Stored {
         archived: Option<Archived>,
         erasures: usize,
@@ -163,12 +165,12 @@ pub enum TapState {
     Changed(u64),
     /// The stream's metadata excludes it from the archive.
     Excluded,
-    /// The stream was deleted. Its host lists it only once.
+    /// The stream was deleted. The shard that ran it reports it only once.
     Deleted,
 }
 
 impl TappedStream {
-    /// Describes a deleted stream that no host reports.
+    /// Describes a deleted stream that no shard reports.
     pub fn deleted(number: u64, erasures: Vec<Sequence>) -> TappedStream {
         let (account, name) = Default::default();
         TappedStream {
@@ -192,8 +194,8 @@ impl Tap {
         self.removed.len() < REMOVED_RANGES_MAX
     }
 
-    /// Records a state change. Returns whether there is capacity for more. `count` is the number of
-    /// the log's states.
+    /// Records a state change. Returns whether there is capacity for more. `state_count` is the
+    /// number of the log's states.
     #[inline(never)]
     pub(crate) fn note_state(&mut self, name: &[u8], count: usize) -> bool {
         if is_tapped(name) && !self.changed_states.contains(name) {

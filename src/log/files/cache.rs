@@ -1,22 +1,22 @@
-//! Tracks which chunks (`pieces`) of a log's files are cached in memory, and which to evict next.
-//! *Both paths.*
+//! Tracks which chunks of a log's files are cached in memory, and which to evict next. *Both
+//! paths.*
 //!
-//! A log has no limit of its own. Its owner sums `FileStatus::cache_bytes`, and calls
-//! [`LogCache::free`] when all logs together hold too much.
+//! A log has no limit of its own. The code that owns the logs sums `FileStatus::cache_bytes`, and
+//! calls [`LogCache::evict`] when all logs together hold too much.
 //!
 //! Eviction uses CLOCK. A *sweep* visits each chunk once, in insertion order. A chunk that was used
 //! since its last visit survives another sweep. At the end of a sweep, the open segment's tail is
 //! closed into a chunk, so that it can be evicted too.
 //!
-//! Written chunks are evicted without waiting for a sweep. The newest ones are kept for readers
-//! that tail the log, and fewer if there is no reader. A follower without readers keeps none, so
-//! its next chunks reuse the same memory.
+//! Chunks that entered the cache by being written are evicted without waiting for a sweep. The
+//! newest ones are kept for readers that tail the log. Fewer are kept if there is no reader. A
+//! follower without readers keeps none, so its next chunks reuse the same memory.
 //!
 //! Invariants:
 //!
 //! - A chunk is not evicted before it is durable.
 //! - A chunk that was read for a client stays until the client has received it, or until a sweep
-//!   for [`Shortage::None`]. Readers therefore make progress with a cache of any size.
+//!   for [`EvictionReason::Periodic`]. Readers therefore make progress with a cache of any size.
 
 use super::Files;
 use super::indexing::Pinned;
@@ -61,7 +61,8 @@ const WRITTEN_WITHOUT_READERS: u64 = 4 << 20;
 /// Overhead per chunk: its entries in two lists, and the allocator's share.
 const PIECE_EXTRA_BYTES: u64 = 128;
 
-/// Maximum number of chunks that one slice of a sweep visits, and evicts.
+/// Maximum numbers of chunks that one slice (a bounded step) of a sweep visits and evicts,
+/// respectively.
 const VISITS_PER_SLICE: usize = 1024;
 const EVICTIONS_PER_SLICE: usize = 64;
 
@@ -283,7 +284,7 @@ pub struct LogCache<'a> {
 }
 
 impl LogCache<'_> {
-    /// Sets which entries must stay in memory. By default, all do.
+    /// Sets which index entries must stay in memory. By default, all do.
     pub fn pin_index(&mut self, pinned: Pinned) {
         if let Some(files) = &mut self.files
             && files.index.pinned != pinned
@@ -294,7 +295,7 @@ impl LogCache<'_> {
     }
 
     /// For tests: segments of any size get an index, entries are evicted as early as possible, and
-    /// most segments become cold.
+    /// most segments become cold (keep no per-subject data in memory).
     pub fn evict_eagerly(&mut self) {
         if let Some(files) = &mut self.files {
             files.index.is_eager = true;
@@ -302,7 +303,8 @@ impl LogCache<'_> {
         }
     }
 
-    /// For tests, after [`Self::evict_eagerly`]: only the usual segments become cold.
+    /// For tests, after [`Self::evict_eagerly`]: restores the normal rule for which segments become
+    /// cold.
     pub fn keep_few_rows(&mut self) {
         if let Some(files) = &mut self.files {
             files.index.is_often_cold = false;
@@ -322,7 +324,7 @@ impl LogCache<'_> {
         files.map_or(0, |files| files.cache.hits.take())
     }
 
-    /// Evicts the chunk of a message whose reader will not come back. This keeps a backup from
+    /// Evicts the chunk of a message that its reader will not read again. This keeps a backup from
     /// growing the cache or displacing what others use.
     pub fn free_passed(&mut self, sequence: Sequence) {
         let (Some(files), Some(index)) =
@@ -344,6 +346,7 @@ impl LogCache<'_> {
         let mut own = newest.filter(|(_, (file, range))| *file == number && range.end <= durable);
         let found = own.find(|(_, (_, range))| offset.is_some_and(|at| range.contains(&at)));
         if let Some((place, range)) = found.map(|(place, (_, range))| (place, range.clone()))
+            // Try twice, because the first attempt may only clear the reference bit.
             && (0..2).any(|_| segment.content.free(range.start, Shortage::Bytes(1)))
         {
             cache.remove(place);

@@ -7,8 +7,10 @@
 //! | a log becomes large, or a large log's configuration changes | at least the head |
 //! | damage is found | a head that matches no files, so that every start finds the damage again |
 //!
-//! A checkpoint starts when all changes are in batches (`draft.rs`). It replaces the previous one
-//! when everything that it describes is durable.
+//! A checkpoint is a snapshot of the log's index that spares startup from reading every segment.
+//! Its *head* lists the files and states, and its optional *body* holds the index. A checkpoint
+//! under construction is a *draft* (`draft.rs`), and starts once all changes have been submitted in
+//! commit batches. It replaces the previous one when everything that it describes is durable.
 //!
 //! Invariant: a checkpoint is never ahead of the segments.
 
@@ -37,8 +39,8 @@ pub(crate) struct Checkpoints {
     pub(crate) has_draft_file: bool,
     /// Whether a checkpoint is due, but waiting for a segment's compaction.
     is_waiting: bool,
-    /// The change count and total segment length at the last checkpoint, if that one is good enough
-    /// for a stop.
+    /// The change count and total segment length at the last checkpoint. `None` unless that
+    /// checkpoint was written during a stop, and needs no successor.
     pub(crate) last: Option<(u64, u64)>,
     /// The size of the last checkpoint, if it has a body.
     pub(crate) last_bytes: u64,
@@ -49,14 +51,17 @@ pub(crate) struct Checkpoints {
     /// Whether the last checkpoint has an old configuration, or a body that does not match the
     /// segments but could later appear to.
     pub(crate) is_outdated: bool,
+    /// Whether the last checkpoint is void: it matches no files, so the next start reads all
+    /// segments.
     is_void: bool,
     out: Option<CheckpointOp>,
     /// Number of consecutive failed writes.
     failures: u32,
     /// Whether the open segment is being truncated to its length, during which no batch may start.
     pub(crate) is_cutting: bool,
+    /// For tests: write full checkpoints often.
     is_eager: bool,
-    /// The owner's memo from the checkpoint that the log was opened from.
+    /// The owner's derived state, from the checkpoint that the log was opened from.
     pub(crate) memo: Option<Memo>,
 }
 
@@ -67,10 +72,10 @@ pub struct Memo {
     pub parts: VecDeque<Bytes>,
 }
 
-/// The owner's cursor while it writes a memo. The log only stores `section` and `from`.
+/// The owner's cursor while it writes its derived state. The log only stores `section` and `from`.
 #[derive(Clone, Copy, Debug)]
 pub struct MemoCursor {
-    /// The memo covers the messages before this sequence.
+    /// The state covers the messages before this sequence.
     pub next: Sequence,
     pub section: u8,
     pub from: Sequence,
@@ -86,7 +91,8 @@ impl MemoCursor {
     }
 }
 
-/// Appends the next part of a memo, and advances the cursor. Appending nothing ends the memo.
+/// Appends the next part of the owner's derived state, and advances the cursor. If it appends
+/// nothing, the state is complete.
 pub type MemoSource<'a> = dyn FnMut(&mut MemoCursor, &mut Vec<u8>) + 'a;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +122,7 @@ const BETWEEN_FACTOR: u64 = 16;
 /// The in-memory index is about this many times the size of a checkpoint.
 const INDEX_FACTOR: u64 = 2;
 
-/// Bytes of a checkpoint that one turn produces.
+/// Bytes of a checkpoint that are produced and written at a time (one slice).
 const SLICE_BYTES: usize = 128 << 10;
 
 /// Number of consecutive failures after which a checkpoint is no longer retried immediately.
@@ -127,7 +133,7 @@ impl Checkpoints {
     pub(crate) fn is_voided(&self) -> bool {
         self.is_void && !self.is_outdated && self.draft.is_none() && self.out.is_none()
     }
-    /// Applies a state record.
+    /// Tracks a state record (a change to one of the named values in the log).
     pub(crate) fn note_state(&mut self, record: &Record<'_>) {
         if let Record::PutState { name, value } = *record
             && self.is_large
@@ -225,7 +231,8 @@ impl CheckpointSource<'_> {
         let index = self.messages.index_bytes(files.index.in_files) + self.views.bytes();
         let expected = index / INDEX_FACTOR;
         let between = BETWEEN_BYTES_MIN.max(BETWEEN_FACTOR * own.last_bytes.max(expected));
-        // Startup simply reads all of a log that is no larger than this.
+        // A log no larger than `interval_bytes` needs no body, because startup can simply read all
+        // of it.
         if self.messages.bytes() > between {
             (must_replace || own.written_since > between).then_some(Kind::Whole)
         } else {
@@ -252,12 +259,13 @@ impl Checkpointer<'_> {
         }
     }
 
-    /// Takes the owner's memo from the checkpoint that the log was opened from.
+    /// Takes the owner's derived state from the checkpoint that the log was opened from.
     pub fn take_memo(&mut self) -> Option<Memo> {
         self.files.as_mut()?.checkpoints.memo.take()
     }
 
-    /// Postpones the checkpoint, because the owner has no memo yet or the disk is full.
+    /// Postpones the checkpoint, because the owner cannot supply its derived state yet or the disk
+    /// is full.
     pub fn put_off(&mut self) {
         if let Some(files) = &mut self.files {
             files.checkpoints.give_up();
@@ -383,7 +391,8 @@ impl Checkpointer<'_> {
             && file.durable > 0
             && file.allocated > file.durable
         {
-            // Without preallocated space, any further batch changes the file's length.
+            // Truncate the preallocated space. Any further batch then changes the file's length,
+            // which shows that the checkpoint is stale.
             let bytes = file.durable;
             file.allocated = bytes;
             works.push((file.number, Work::Truncate { bytes }));

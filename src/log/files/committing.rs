@@ -1,5 +1,6 @@
-//! Connects the other components of `Files` to commit batches: adds their records to a batch, and
-//! applies its result to them. *Hot path.*
+//! Connects the other components of `Files` to commit batches (the changes that are written and
+//! synced together). It adds each component's records to a batch, and passes the batch's result
+//! back to the components. *Hot path.*
 
 use super::Files;
 use super::writer::{BatchKind, CommitBatch};
@@ -35,7 +36,8 @@ impl Files {
             self.append_record(segments, &Record::Removed(&bytes));
             segments.note_removed(removed);
         }
-        // Files are removed on the strength of a manifest, so it must be in a synced batch.
+        // A manifest (the list of files that the log needs) allows other files to be removed, so it
+        // must be in a synced batch.
         if kind == BatchKind::Synced
             && let Some(change) =
                 &self
@@ -82,6 +84,8 @@ impl Files {
         let mut segment = Segment::new(base, Some(self.names.next_file()));
         let number = segment.number();
         let mut removed = Vec::new();
+        // At most two segments are affected: the batch's own, from the batch's start, and one that
+        // was opened after it.
         for (old, from) in later.iter().zip([batch.start, HEAD_BYTES]) {
             let content = old.content.from(from).concat();
             let mut rest = &content[..];
@@ -107,7 +111,8 @@ impl Files {
                 }
             }
         }
-        // Keep a file with durable bytes: its header may be the only record of the next sequence.
+        // If the failed file has durable bytes, keep it: its header may be the only record of the
+        // next sequence.
         if later[0].file.as_ref().is_some_and(|file| file.durable > 0) {
             let mut old = later.swap_remove_front(0);
             if let Some(old) = &mut old {

@@ -14,17 +14,18 @@
 //! What is copied:
 //!
 //! - live messages
-//! - removals of messages in older segments, as far as those still need them
-//! - states that have no newer value in a later file
+//! - records that remove messages in older segments, if those segments still contain the messages
+//! - states (named values) that have no newer value in a later file
 //!
 //! When a segment is compacted:
 //!
 //! - More than half of its bytes belong to removed messages. Each byte copied thus frees at least
 //!   one, and the files take at most twice their live size.
-//! - The gain is at least one [`GAIN_PART`]th of a full segment, or 64 KiB. A segment at least
-//!   halves each time, so it is copied at most ten times.
+//! - The gain is at least one 1,024th of a full segment ([`MIN_GAIN_DIVISOR`]), or 64 KiB. A
+//!   segment at least halves each time, so it is copied at most ten times.
 //! - The newest closed segment is skipped, because a work queue will soon remove its messages.
-//! - So is the oldest, until little is left, because limits and work queues remove messages there.
+//! - The oldest segment is also skipped until little of it is live, because limits and work queues
+//!   remove messages there.
 //! - When the disk is nearly full, a much smaller gain suffices, and the stream leaves space for
 //!   the copy.
 //!
@@ -86,7 +87,7 @@ struct Compaction {
     copied: Copied,
     /// Bytes of state values and state changes copied so far.
     state_bytes: u32,
-    /// The values from the commit records read so far.
+    /// The fields for the copy's commit records, taken from the records read so far.
     commit: Commit,
     /// The sequence ranges of older segments whose removals are recorded in the old file.
     older: Vec<RangeInclusive<Sequence>>,
@@ -126,8 +127,8 @@ pub(crate) enum AfterSlice {
     GiveUp,
 }
 
-/// Divisors of the full segment size. They give the minimum gain of a compaction, the size of a
-/// slice, and the length at which a mostly removed segment is closed early.
+/// Divisors of the full segment size. In order, they give the minimum gain of a compaction, the
+/// size of a slice, and the length at which a mostly removed segment is closed early.
 const GAIN_PART: usize = 1024;
 const SLICE_PART: usize = 64;
 const EARLY_PART: usize = 8;
@@ -135,8 +136,9 @@ const EARLY_PART: usize = 8;
 /// Factor by which removed bytes must exceed live bytes before the oldest segment is compacted.
 const OLDEST_FACTOR: u64 = 16;
 
-/// Disk space is scarce when it is below the log's size divided by this. A compaction then only
-/// needs to free one [`SCARCE_GAIN_PART`]th of what it writes.
+/// Disk space is scarce when the free space is below the log's size divided by this. A compaction
+/// is then worthwhile if the bytes freed exceed the bytes written divided by
+/// [`SCARCE_GAIN_DIVISOR`].
 const SCARCE_PART: u64 = 3;
 const SCARCE_GAIN_PART: u64 = 8;
 
@@ -227,8 +229,9 @@ impl Compactor {
             && present.stage == Stage::Complete
             && viewed.has(present.old)
         {
-            // The copy may lack a message that a view still needs.
+            // The copy may lack a message that a view (a point-in-time reader) still needs.
             self.sparse.insert(present.old);
+            // `false`: this is not a failure, so there is no backoff.
             self.give_up(false, leftovers);
             return false;
         }
@@ -259,7 +262,8 @@ impl Compactor {
         false
     }
 
-    /// Chooses the next segment to compact. None starts while a checkpoint is pending.
+    /// Chooses the next segment to compact, and returns its index. No compaction starts while a
+    /// checkpoint is pending.
     pub(super) fn choose(
         &mut self,
         segments: &Segments,
@@ -327,12 +331,14 @@ impl Compactor {
                 let part = if index == 0 { 1 } else { SCARCE_GAIN_PART };
                 let is_worth = removed > (bytes_max / GAIN_PART) as u64 && removed * part > alive;
                 let can_begin = (1..=room).contains(&alive) && is_settled(segment);
+                // The gain per byte written, as a fixed-point number with 16 fractional bits.
                 (is_worth && can_begin).then(|| ((removed << 16) / alive, index))
             });
         gains.max().map(|(_, index)| index)
     }
 
-    /// Starts compacting the segment at `index`, or requests its entries if they are evicted.
+    /// Starts compacting the segment at `index`, or requests its index entries first if they are
+    /// evicted.
     pub(crate) fn begin(
         &mut self,
         messages: &Messages,
@@ -404,8 +410,8 @@ impl Compactor {
         self.present = Some(Box::new(compaction));
     }
 
-    /// Handles the completion of one slice's write and the next slice's read. `changes` and `first`
-    /// are the log's. Returns the next step.
+    /// Handles the completion of one slice's write and the next slice's read. `changes` is the
+    /// log's change count, and `first_seq` its first sequence. Returns the next step.
     pub(super) fn finish_slice(
         &mut self,
         segment: &mut Segment,
@@ -537,8 +543,9 @@ impl Compaction {
                     }
                     false
                 }
-                // The log can forget a removed state between two slices. If its value had been
-                // copied before that, the copy would lack the removal and resurrect the state.
+                // Never copy the value of a removed state. The log can forget a removed state
+                // between two slices, and the copy would then have the value without its removal,
+                // which would resurrect the state.
                 Record::PutState { name, .. } | Record::ChangeState { name, .. } => {
                     let latest = states.latest(name).filter(|_| !states.is_removed(name));
                     let is_in_use = latest.is_some_and(|latest| latest <= self.old);
@@ -595,7 +602,7 @@ impl Compaction {
         record::seal(&mut out[place..], self.salt, start + length(place));
     }
 
-    /// Returns the removed sequences, from `first` on, that lie in older segments.
+    /// Returns the removed sequences, from `first_seq` on, that lie in older segments.
     fn still_needed(&self, removed: &[u8], first: Sequence) -> Vec<RangeInclusive<Sequence>> {
         let mut needed = Vec::new();
         for removed in ranges::read(removed) {

@@ -1,16 +1,17 @@
-//! A checkpoint in progress, which is written one slice per turn. *Control path.*
+//! A draft: a checkpoint in progress, which is written in bounded slices. *Control path.*
 //!
 //! It describes the log at the moment when it started. The head, the states and the open segment
-//! are captured then. The closed segments and the owner's memo are written while the log keeps
-//! running, so they may lack messages that were removed in the meantime. Startup replays those
-//! removals anyway, and the last part records how far the segments must extend for that.
+//! are captured then. The closed segments and the owner's derived state are written while the log
+//! keeps running, so they may lack messages that were removed in the meantime. Startup replays
+//! those removals anyway, and the last part records how long the newest segment must be to contain
+//! them.
 //!
 //! ```text
 //! parts with the names of the cold subjects, each after an empty field |
 //! for each segment: a field with base u64, salt u32, other bytes u32, and the files with its
 //!                   removals, u32 each; then its messages, unless it has none
 //! | the locations of the states | the last manifest, after its file's number u32
-//! | the parts of the memo | an empty part | the newest file u32, and its length u32
+//! | the owner's state parts | an empty part | the newest file u32, and its length u32
 //! ```
 //!
 //! Invariant: no segment is compacted or becomes cold during a draft. A failed batch aborts the
@@ -29,14 +30,15 @@ use std::ops::Range;
 pub(crate) struct CheckpointDraft {
     pub(crate) file: BodyWriter,
     pub(super) has_body: bool,
-    /// The numbers of the cold subjects that remain to be written.
+    /// The numbers of the cold subjects that remain to be written. These are the subjects of cold
+    /// segments, which keep no per-subject data in memory.
     cold: Range<u32>,
     /// The closed segments that remain to be written, each with its length and encoded field.
     closed: VecDeque<(FileNumber, u32, Vec<u8>)>,
     names: NamesWritten,
     /// The parts captured at the start, which follow the closed segments.
     noted: VecDeque<Vec<u8>>,
-    /// `None` when the memo is complete.
+    /// `None` when the owner's state is complete.
     memo: Option<MemoCursor>,
     /// The number of changes that must be durable for the checkpoint to be valid.
     changes: u64,
@@ -124,7 +126,8 @@ impl CheckpointDraft {
     /// Adds the final part, provided that everything in the checkpoint is durable. Returns whether
     /// it did.
     pub(crate) fn finish(&mut self, log: CheckpointSource<'_>) -> bool {
-        // A start from this checkpoint would not know about pending erasures.
+        // Wait until the changes are durable and their erasures are done. A start from this
+        // checkpoint would not know about pending erasures.
         if log.files.writer.durable() < self.changes
             || log
                 .files

@@ -1,5 +1,6 @@
-//! Removes files without messages once nothing depends on them: neither the removal of a message in
-//! an older file, nor a state. *Control path.*
+//! Removes files without live messages once nothing depends on them. A file is still needed if it
+//! records the removal of a message in an older file, or holds a state (a named value). *Control
+//! path.*
 
 use super::Files;
 use super::orders::{FileOpQueue, Purpose};
@@ -14,16 +15,18 @@ use std::ops::Range;
 /// The files without live messages.
 #[derive(Debug, Default)]
 pub(crate) struct Emptied {
-    /// For each file, the number of changes that must be durable before its removal, once known.
+    /// The files awaiting removal, each with the number of changes that must be durable first. That
+    /// number is `None` until the removal is scheduled.
     due: BTreeMap<FileNumber, Option<u64>>,
-    /// Files whose removal failed. They may be gone, yet reappear after a crash, so they are
-    /// retried before any other removal.
+    /// Files whose removal failed. They may be gone, yet reappear after a crash, so their removal
+    /// is retried before any other.
     failed: Vec<FileNumber>,
     /// The next sequence at the last `Log::retry` that found the open segment large and empty.
     spent_at: Option<Sequence>,
     /// Number of times that a segment has lost its last message.
     pub(crate) count: u64,
-    /// Files that the log had dropped, but that reappeared in its directory. They are set aside.
+    /// Files that the log had dropped, but that reappeared in its directory. They are quarantined
+    /// instead of deleted.
     pub(crate) unexpected: BTreeSet<FileNumber>,
 }
 
@@ -50,8 +53,9 @@ impl Emptied {
         self.due.range(..file).next_back().map(|(file, _)| *file)
     }
 
-    /// Whether the open segment was also spent at the previous call, with no message since. Without
-    /// this delay, a work queue that keeps up would constantly get new files.
+    /// Whether the open segment is drained (large, but without live messages), and already was at
+    /// the previous call, with no message appended since. Without this delay, a work queue that
+    /// keeps up would constantly get new files.
     pub(crate) fn stays_spent(&mut self, messages: &Messages) -> bool {
         let spent_at = messages.segments.is_spent().then_some(messages.next);
         let before = std::mem::replace(&mut self.spent_at, spent_at);
@@ -122,8 +126,9 @@ impl Segments {
 }
 
 impl Files {
-    /// Whether the file of the segment at `index` must stay until leftovers are cleaned up. Only
-    /// its header records where the previous segment ends, and that no file lies in between.
+    /// Whether the file of the segment at `index` must stay until the leftovers of a failed batch
+    /// are cleaned up. Only its header records where the previous segment ends, and that no file
+    /// lies in between.
     pub(crate) fn has_leftovers_at(&self, segments: &Segments, index: usize) -> bool {
         let number = segments[index].number();
         let before = index.checked_sub(1).and_then(|before| segments.get(before));

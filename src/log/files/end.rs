@@ -7,7 +7,8 @@
 //! next sequence. It remains valid as a lower bound when the log continues. It is not fsynced,
 //! because without a valid mark, startup simply recovers as after a crash.
 //!
-//! If the end of a log may have been lost, startup writes a mark that lies beyond it.
+//! If the end of a log may have been lost, startup writes a mark that lies beyond the surviving
+//! data, so that the lost sequences are not reused.
 
 use super::orders::{FileOpQueue, Purpose};
 use super::writer::CommitWriter;
@@ -27,8 +28,8 @@ pub(crate) struct EndMark {
     failures: u32,
 }
 
-/// A value in the salt field which means that only unsynced messages may be missing, so that the
-/// gap is not damage.
+/// A special value for a mark's salt field. It means that only unsynced messages may be missing
+/// before the mark, so the gap is not damage.
 pub(crate) const UNFLUSHED_END: Salt = Salt(1);
 
 /// Maximum write attempts. The server is about to exit, so they follow each other immediately.
@@ -75,7 +76,7 @@ impl EndMark {
         self.failures += 1;
     }
 
-    /// Submits the mark's write if it is wanted and no batch is in flight.
+    /// Submits the mark's write if the server is stopping and no batch is in flight.
     pub(crate) fn write(
         &mut self,
         segments: &Segments,
@@ -89,7 +90,8 @@ impl EndMark {
         if is_marking || orders.batch().is_some() || self.failures >= ATTEMPTS {
             return;
         }
-        // The mark would wrongly claim that nothing beyond it was acknowledged.
+        // Acknowledged messages are not synced yet. The mark would wrongly claim that nothing
+        // beyond it was acknowledged.
         if writer.has_unsynced_acks() {
             return;
         }

@@ -1,16 +1,16 @@
-//! Overwrites the bytes of messages that clients have deleted, and the holes that a replica
-//! repairs. *Control path.*
+//! Overwrites the bytes of messages that clients have deleted, and the holes (damaged byte ranges)
+//! that a replica repairs with patches. *Control path.*
 //!
 //! An empty record replaces the message, so the surrounding records stay valid.
 //!
 //! Invariants:
 //!
-//! - The removal is durable first. If a crash tears the new record, the message is not reported as
-//!   lost.
+//! - The removal is durable first. So if a crash tears the overwriting record, the message is not
+//!   reported as lost.
 //! - No record of the last batch is overwritten, because a damaged last batch looks torn and
 //!   recovery would truncate it. If no other batch follows, an empty one is written.
-//! - The removal's batch records the pending erasure, and no checkpoint passes that batch until it
-//!   is done. The next start thus completes any erasure that a crash interrupted.
+//! - The removal's batch records the pending erasure, and no checkpoint covers that batch until the
+//!   erasure is done. The next start thus completes any erasure that a crash interrupted.
 
 use super::holes::{Patch, ShortSegment};
 use super::orders::{FileOpQueue, Purpose};
@@ -27,9 +27,9 @@ use trunkline_base::cold::SortCold;
 #[derive(Debug, Default)]
 pub(crate) struct Eraser {
     waiting: Vec<Erasure>,
-    /// The sequences added since the last batch.
+    /// The sequences to erase that no commit batch has recorded yet.
     unrecorded: Ranges,
-    /// The start of the last durable batch.
+    /// The file and offset at which the last durable commit batch starts.
     last_batch: (FileNumber, u32),
 }
 
@@ -129,7 +129,8 @@ impl Eraser {
         all.any(|erasure| erasure.file == file)
     }
 
-    /// Whether an erasure in the last batch needs a further batch, and none is in flight.
+    /// Whether a further batch must be written, because a due erasure lies in the last batch and no
+    /// batch is in flight.
     #[inline]
     pub(crate) fn needs_batch(&self, durable: u64, orders: &FileOpQueue) -> bool {
         let is_in_last = |erasure: &Erasure| {
@@ -172,8 +173,8 @@ impl Eraser {
         self.waiting.extract_if(.., is_due).collect()
     }
 
-    /// Submits the erasures that are due once `durable` changes are durable, except those in busy
-    /// files.
+    /// Submits the erasures that are due once `durable_changes` changes are durable, except those
+    /// in busy files.
     pub(crate) fn order(
         &mut self,
         segments: &Segments,
@@ -200,7 +201,9 @@ impl Eraser {
             let Some(salt) = file_of(&of_file[0]).map(|file| file.salt) else {
                 continue;
             };
-            // The void checkpoint must survive any crash that the patch survives.
+            // Before a patch, a void checkpoint was written, which forces the next start to read
+            // all segments. Sync the directory, so that this checkpoint survives any crash that the
+            // patch survives.
             if of_file.iter().any(|erasure| erasure.patch.is_some()) {
                 works.push((number, Work::SyncDirectory));
             }

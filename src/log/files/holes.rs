@@ -1,11 +1,12 @@
 //! A log's *holes*: damaged bytes in a segment, and the messages that were stored there. *Control
 //! path.*
 //!
-//! A replica fills a hole in place with messages fetched from another replica. They fitted there
-//! before, so no other record moves. The steps are in `log/repairing.rs`.
+//! A replica fills a hole in place with messages fetched from another replica. Those messages
+//! fitted there before, so no other record moves. The steps are in `log/repairing.rs`.
 //!
 //! Invariant: filling a hole never hides a loss from the next start. If a message or state record
-//! is still missing, the rest of the hole is left damaged in a way that shows it.
+//! is still missing, the rest of the hole is left damaged in a way that shows which kind of record
+//! is missing.
 
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
@@ -68,24 +69,24 @@ pub(crate) enum Filler {
 pub(crate) struct Holes {
     /// The holes to repair. The first is in progress.
     pub(crate) open: VecDeque<Hole>,
-    /// The current hole's sequences below this one have been answered.
+    /// The current hole's sequences below this one have been resolved.
     pub(crate) next: Sequence,
     /// The replacement records for those sequences, in order.
     pub(crate) refills: Vec<Refill>,
-    /// Whether a message was given up on since the last refill.
+    /// Whether a message was abandoned as lost since the last replacement record.
     pub(crate) follows_loss: bool,
     /// Whether the current hole's patches have been submitted. The hole is dequeued when they are
     /// durable.
     pub(crate) is_being_written: bool,
     /// Holes that no replica can fill. They wait until their messages are removed or added to the
-    /// list of losses.
+    /// stream's list of lost messages.
     pub(crate) parked: Vec<Hole>,
     pub(crate) short: Vec<ShortSegment>,
     /// The first sequence according to the last commit record.
     pub(crate) committed_first: Sequence,
     /// Whether the files and the index disagree about which messages exist.
     pub(crate) needs_reopening: bool,
-    /// Whether the owner has added all lost messages to its list.
+    /// Whether the log's owner (the stream) has added all lost messages to its list of losses.
     pub(crate) are_listed: bool,
     /// Whether the owner repairs holes, in which case a reader waits for a damaged message.
     pub(crate) has_repairer: bool,
@@ -127,7 +128,8 @@ impl Hole {
         for place in &self.places {
             let mut patch = Patch::at(place.start);
             let mut left = place.len();
-            // A remainder too short for a record could never be filled.
+            // A record must fill the range exactly or leave space for another record's header. A
+            // shorter remainder could never be filled.
             let fits =
                 |bytes: usize, left: usize| left == bytes || left >= bytes + record::HEAD_BYTES;
             while let Some(refill) = records.next_if(|it| fits(it.bytes(), left)) {
@@ -182,7 +184,7 @@ impl Holes {
         self.parked.clear();
         self.needs_reopening = true;
     }
-    /// Moves on to the next hole, and returns the current one.
+    /// Dequeues and returns the current hole.
     pub(crate) fn advance(&mut self) -> Hole {
         self.forget_answers();
         self.open.pop_front().expect("a hole is being repaired")

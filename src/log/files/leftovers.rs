@@ -6,7 +6,7 @@
 //! Failed work is retried until it succeeds.
 //!
 //! Invariant: the segment that follows a failed batch is kept until that batch's records are
-//! durably gone. Only its header tells recovery that they are invalid.
+//! durably gone. Only that segment's header tells recovery that the records are invalid.
 
 use super::orders::{FileOpQueue, Purpose};
 use crate::format::file_op::{FileNumber, Work};
@@ -79,7 +79,7 @@ impl Leftovers {
         while let Some(number) = self.tails.first().copied() {
             let segment = segments.with_file(number).map(|index| &segments[index]);
             let Some(file) = segment.and_then(|segment| segment.file.as_ref()) else {
-                // The file's first batch failed.
+                // The file's first batch failed, so the file is a stray and needs no truncation.
                 self.tails.remove(&number);
                 continue;
             };

@@ -1,4 +1,5 @@
-//! Decides when a batch needs a new manifest. *Both paths.*
+//! Decides when a commit batch needs a new manifest, the record that lists which closed segment
+//! files the log needs. *Both paths.*
 //!
 //! Invariant: a file is removed only after a manifest that does not need it is durable.
 
@@ -14,9 +15,9 @@ use std::collections::BTreeMap;
 pub(crate) struct Manifests {
     /// The last manifest that was added to a batch.
     pub(crate) written: Option<Manifest>,
-    /// The missing files, each with its successor.
+    /// The files that should exist but are missing, each with the next file that exists.
     pub(crate) missing: Vec<(FileNumber, FileNumber)>,
-    /// The inputs of the last manifest. While they are unchanged, so is the manifest.
+    /// The inputs of the last manifest. The manifest only changes if these do.
     basis: Option<Basis>,
 }
 
@@ -25,6 +26,7 @@ struct Basis {
     open: FileNumber,
     segments: usize,
     emptyings: u64,
+    /// The oldest file that holds the current value of a state.
     oldest_value: Option<FileNumber>,
 }
 

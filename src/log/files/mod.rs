@@ -3,7 +3,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `orders.rs` | tracks the file operations in flight |
+//! | `requests.rs` | tracks the file operations in flight |
 //! | `names.rs` | numbers new files |
 //! | `writer.rs`, `committing.rs` | write the log's changes in commit batches |
 //! | `reading.rs`, `read_ahead.rs` | read requested messages, and read ahead |
@@ -12,16 +12,16 @@
 //! | `indexing` | moves the entries of closed segments to index files and back |
 //! | `emptied.rs` | removes files without messages |
 //! | `compaction.rs` | compacts sparse segments |
-//! | `packing.rs` | schedules the compression of closed segments |
+//! | `compression.rs` | schedules the compression of closed segments |
 //! | `erasing.rs` | overwrites deleted messages |
-//! | `rewriting.rs` | keeps the last three from interfering with each other |
+//! | `rewriting.rs` | coordinates compaction, compression and erasure |
 //! | `holes.rs` | tracks the damaged bytes that a replica can repair |
-//! | `leftovers.rs` | cleans up preallocated space, and after failed work |
+//! | `leftovers.rs` | removes preallocated space and the remains of failed work |
 //! | `states.rs` | tracks where the state records are |
 //! | `manifests.rs` | records which files exist |
 //! | `end.rs` | marks the end of the log at a clean stop |
 //! | `checkpointing.rs`, `draft.rs` | write checkpoints, which spare startup a full scan |
-//! | `status.rs`, `upkeep.rs` | report to the log's owner, and apply its settings |
+//! | `status.rs`, `maintenance.rs` | report to the log's owner, and apply its settings |
 //! | `space.rs` | tracks the free disk space for all logs |
 //!
 //! Invariant: failed work is retried, at the latest after [`Files::retry`].
@@ -170,6 +170,7 @@ impl Files {
         views: &mut Views,
         changes: u64,
     ) -> bool {
+        // The batch is written, but its fsync is still to come.
         if result == Ok(WRITTEN_EARLY)
             && let Some(batch) = self.orders.batch_with(ticket)
         {
@@ -238,7 +239,7 @@ impl Files {
     }
 
     /// Submits the removal of the stream's directory once nothing else is in flight, since a late
-    /// operation could recreate it.
+    /// operation could recreate the directory.
     pub(crate) fn remove_stream(&mut self) {
         if self.orders.is_idle() && self.writer.fault().is_none() {
             let first = self.is_set_aside.then_some(Work::SetAside);

@@ -1,4 +1,5 @@
-//! Assigns a number to each new file of a log, and a salt to each segment. *Control path.*
+//! Assigns a number to each new file of a log, and a salt (a random seed for its checksums) to each
+//! segment. *Control path.*
 //!
 //! Invariant: no number is assigned twice.
 
@@ -21,12 +22,13 @@ impl FileNames {
         }
     }
 
-    /// `number` must exceed the numbers of all existing files.
+    /// Sets the number of the next new file. `number` must exceed the numbers of all existing
+    /// files.
     pub(crate) fn set_next_number(&mut self, number: u32) {
         self.next_number = number;
     }
 
-    /// Allocates a segment file that does not exist on disk yet.
+    /// Allocates the number and salt for a segment file that does not exist on disk yet.
     pub(crate) fn next_file(&mut self) -> SegmentFile {
         let salt = self.salts.next_u64() >> 32;
         let salt = Salt(u32::try_from(salt).unwrap_or(0));

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //!
-//! - Tickets increase monotonically.
+//! - Tickets (the IDs of operations) increase monotonically.
 //! - Each operation has exactly one result, and linked operations complete in order.
 
 use super::compaction::Copying;
@@ -28,7 +28,7 @@ pub(crate) struct FileOpQueue {
 /// A chain of linked operations in flight.
 #[derive(Debug)]
 struct Job {
-    /// The operations that have not completed yet.
+    /// The tickets of the operations that have not completed yet.
     tickets: RangeInclusive<Ticket>,
     purpose: Purpose,
     /// The first error.
@@ -90,12 +90,12 @@ impl FileOpQueue {
         self.jobs.shrink_to_fit();
     }
 
-    /// A batch in flight. If there are two, they are in the same file.
+    /// Returns a commit batch that is in flight. If there are two, they are in the same file.
     pub(crate) fn batch(&self) -> Option<&CommitBatch> {
         self.purposes().find_map(Purpose::batch)
     }
 
-    /// The in-flight batch whose next result belongs to `ticket`.
+    /// Returns the in-flight batch whose next operation to complete is `ticket`.
     pub(super) fn batch_with(&self, ticket: Ticket) -> Option<&CommitBatch> {
         let mut jobs = self.jobs.iter();
         let job = jobs.find(|job| *job.tickets.start() == ticket)?;

@@ -2,8 +2,8 @@
 //! path.*
 //!
 //! Compression is transparent to all file operations, so the log does not know which files are
-//! compressed. It requests compression once per segment after opening, and again after a segment
-//! was written to.
+//! compressed. After it is opened, the log therefore requests compression once for every segment.
+//! It does so again after a segment has been rewritten or overwritten.
 //!
 //! Invariant: only reads may access a file while it is being compressed.
 
@@ -16,7 +16,7 @@ use crate::messages::segments::Segments;
 #[derive(Debug, Default)]
 pub(crate) struct Packer {
     pub(super) is_on: bool,
-    /// The segments before this one are done.
+    /// The segments before this file number are already compressed.
     next: FileNumber,
 }
 

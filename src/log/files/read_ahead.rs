@@ -1,9 +1,10 @@
 //! Reads ahead of sequential readers, and evicts what they have passed. *Hot path.*
 //!
-//! A cursor reports when it is the first to *enter* a chunk during such a replay. The following
-//! chunks are then read, so that they arrive while it delivers this one. The preceding chunk is
-//! *passed*. Only the last few passed chunks stay cached, unless another reader has used them
-//! since. A long replay thus keeps reusing the same memory, and does not displace what others use.
+//! A *replay* is a sequential read of the log. When a replay's cursor is the first to *enter* a
+//! chunk, it reports that. The following chunks are then read, so that they arrive while the cursor
+//! delivers this one. The preceding chunk now counts as *passed*. Only the last few passed chunks
+//! stay cached, unless another reader has used them since. A long replay thus keeps reusing the
+//! same memory, and does not displace what others use.
 //!
 //! Gain: a replay from disk takes about 20 % longer without read-ahead.
 //!
@@ -46,8 +47,9 @@ const ENTERED_MAX: usize = 64;
 pub(super) struct Replays {
     /// The reads in flight, by file and offset.
     out: Vec<(FileNumber, u32, ReadOrigin)>,
+    /// The chunks that cursors have entered since the last read-ahead, by file and offset.
     entered: RefCell<Vec<(FileNumber, u32)>>,
-    /// Oldest first. Some may already be evicted.
+    /// The passed chunks, oldest first. Some may already be evicted.
     passed: VecDeque<(FileNumber, Range<u32>)>,
     passed_bytes: usize,
 }
@@ -127,7 +129,8 @@ impl Files {
         }
     }
 
-    /// Reads ahead from the chunk at `start` in the segment at `index`.
+    /// Reads ahead from the chunk at `start` in the segment at `index`. The return value only
+    /// serves for early exit with `?`.
     fn submit_read_ahead(
         &mut self,
         messages: &Messages,
@@ -155,6 +158,7 @@ impl Files {
                 Some(end) => end,
                 None => {
                     let range = segment.to_read(offset, READ_BYTES);
+                    // Stop if the read would exceed the budget.
                     (range.len() <= bytes_max).then_some(())?;
                     self.reader().order(segment, range, ReadOrigin::Ahead)?.end
                 }

@@ -33,7 +33,8 @@ pub(crate) struct Reads {
     untold: Option<RangeInclusive<Sequence>>,
 }
 
-/// Number of failed reads of a message after which the next waits for `Log::retry`.
+/// Maximum number of attempts to read a message. After that many failures, further reads wait for
+/// `Log::retry`.
 pub(crate) const READ_ATTEMPTS: u32 = 3;
 
 impl Reads {
@@ -64,7 +65,7 @@ impl Reads {
 }
 
 /// Read size for random access, such as the value of a key. It is small because every byte read is
-/// verified, and displaces another in the cache.
+/// verified, and takes up space in the cache.
 const RANDOM_READ_BYTES: usize = 4 << 10;
 
 /// Returns a message, or submits the read that it needs. With `is_counted`, a message found in
@@ -154,8 +155,9 @@ impl Files {
 }
 
 impl Reader<'_> {
-    /// Chooses how much to read from `offset`: a whole chunk if the reader appears sequential,
-    /// meaning that the preceding chunk is cached, or that little was skipped since the last read.
+    /// Chooses how much to read from `offset`. A sequential reader gets a whole chunk. A reader
+    /// counts as sequential if the preceding chunk is cached, or if little was skipped since the
+    /// last read.
     fn extent(&self, segment: &Segment, offset: u32) -> (usize, ReadOrigin) {
         if self.reads.failures(segment.number(), offset) > 0 {
             // A bad block may follow the message, so read only the message.
@@ -188,6 +190,8 @@ impl Reader<'_> {
         self.damaged()
     }
 
+    /// Returns the result for a damaged message. If another replica can repair it, the reader waits
+    /// as for a read.
     fn damaged(&self) -> Lookup<'static> {
         if self.holes.has_repairer {
             Lookup::Reading
@@ -316,6 +320,7 @@ impl Reader<'_> {
         let bytes = entry.record_bytes();
         self.holes.are_listed = false;
         // Only reopening the log can find where a lost entry's record was.
+        // A hole is a damaged byte range that a replica can repair.
         self.holes.needs_reopening |= entry.is_lost();
         self.holes.open.extend((!entry.is_lost()).then(|| Hole {
             file,

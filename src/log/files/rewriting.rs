@@ -2,7 +2,7 @@
 //! other. *Control path.*
 //!
 //! Invariant: neither compaction nor compression starts on a file that other work will still
-//! change, or that a view needs.
+//! change, or that a view (a point-in-time reader) needs.
 
 use super::Files;
 use super::compaction::{AfterSlice, Compactor, Copying};
@@ -91,6 +91,7 @@ impl Files {
         let compactor = &mut self.compactor;
         let file = compactor.copied_file().expect("its work was out");
         let Some(index) = messages.segments.with_file(file) else {
+            // The segment is gone. `false`: this is not a failure, so there is no backoff.
             return compactor.give_up(false, &mut self.leftovers);
         };
         let segment = &mut messages.segments[index];

@@ -1,16 +1,16 @@
 //! The disk space available for new messages. *Hot path*, but rarely written.
 //!
-//! The I/O threads publish the free space, and hosts publish how much they have accepted but not
-//! yet written. A message is rejected unless it fits in the difference, so batches never hit a full
-//! disk and no publisher waits for space.
+//! The I/O threads publish the free space, and the shards publish how much they have accepted but
+//! not yet written. A message is rejected unless it fits in the difference, so batches never hit a
+//! full disk and no publisher waits for space.
 //!
 //! A replica's message temporarily needs space twice, because the write-ahead log (WAL) releases it
-//! only once it is in its segment. A WAL that had used up the space for those segments could never
-//! shrink.
+//! only once it is in its segment. If the WAL used up the space that those segments need, it could
+//! never shrink.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Shared by all hosts and I/O threads.
+/// Shared by all shards and I/O threads.
 #[derive(Debug)]
 pub struct DiskSpace {
     free: AtomicU64,
@@ -18,7 +18,7 @@ pub struct DiskSpace {
     wal_surplus: AtomicU64,
     /// Bytes waiting to be written, across all logs.
     waiting: AtomicU64,
-    /// The memory limit for `waiting`.
+    /// The memory limit for `pending_bytes`.
     waiting_max: AtomicU64,
     /// Number of batches submitted to the disk. `batches_ended` counts the completed ones.
     batches_begun: AtomicU64,
@@ -39,8 +39,8 @@ impl Default for DiskSpace {
 }
 
 impl DiskSpace {
-    /// Sets the space available to new messages. 0 means that the disk is full, and the remainder
-    /// is kept for changes that free space.
+    /// Sets the space available to new messages. 0 means that the disk counts as full: any space
+    /// that is really left is reserved for changes that free space.
     pub fn set_free(&self, bytes: u64) {
         // Avoid needless stores, since shards read this for every message.
         if self.free.load(Relaxed) != bytes {
@@ -61,9 +61,10 @@ impl DiskSpace {
 
     /// The additional bytes that replicas may have in flight to their segments.
     ///
-    /// Including its spare and the unused ends of its files, a WAL takes up to three bytes per two
-    /// bytes of entries, so entries get two fifths of the space. Their segments must also fit
-    /// before any WAL file is removed, with a margin because they grow in steps.
+    /// Including its spare file and the unused ends of its files, a WAL takes up to three bytes per
+    /// two bytes of Raft entries. The segments take another two, so entries get two fifths of the
+    /// space. The segments must also fit into the space that is free before any WAL file is
+    /// removed. A quarter of that is kept as a margin, because segments grow in steps.
     #[inline]
     pub fn room_for_entries(&self) -> u64 {
         let free = self.free.load(Relaxed);

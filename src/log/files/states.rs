@@ -1,12 +1,13 @@
-//! Tracks where the states that are stored alongside the messages are in the files. *Both paths.*
+//! Tracks which files hold the log's *states*: named values, such as the configuration or a
+//! consumer's progress, that are stored alongside the messages. *Both paths.*
 //!
 //! The log records which file has each state's latest complete value. Neither that file nor any
 //! later one can be removed. The values themselves are in `StateValues`.
 //!
 //! A removed state is tracked too, as long as older files may have a value for it. Without its
 //! removal record, it would reappear at the next start. Beyond the first few, such removals are
-//! *folded*: only their file is tracked, and it is rescanned if it is to be removed before the
-//! older ones.
+//! *folded*: only their file is tracked, not the state's name. That file is scanned again if it is
+//! to be removed before the older files.
 //!
 //! A compacted file holds the states that were in use at the time. When compacted files hold far
 //! more state than is in use now, the states in the oldest one are moved out, so that it can be
@@ -30,7 +31,8 @@ pub(crate) struct StateLocations {
     values: BTreeSet<(FileNumber, Box<[u8]>)>,
     /// The removed states, ordered by the file with their removal record.
     removals: BTreeSet<(FileNumber, Box<[u8]>)>,
-    /// The files with folded removals, each with the oldest file that has a value for one of them.
+    /// The files with folded removals. Each maps to the oldest file that may still hold a value for
+    /// one of those removed states.
     folded: BTreeMap<FileNumber, FileNumber>,
     /// The bytes needed to rewrite all states.
     bytes: u64,
@@ -115,6 +117,8 @@ impl StateLocations {
         }
         while !rest.is_empty() {
             let field = next_field(&mut rest)?;
+            // An 8-byte field is a file with folded removals. A state has 17 fixed bytes, followed
+            // by its name.
             if field.len() == 8 {
                 let [file, oldest] = [u32_at(field, 0)?, u32_at(field, 4)?].map(FileNumber);
                 states.folded.insert(file, oldest);
@@ -179,8 +183,8 @@ impl StateLocations {
         self.values.first().map(|(file, _)| *file)
     }
 
-    /// Registers a state that is known only from damage in `file`, which keeps the file until the
-    /// owner has handled it.
+    /// Registers a state whose only record is damaged, and lies in `file`. This keeps the file from
+    /// being removed until the log's owner has rewritten or removed the state.
     pub(crate) fn note_lost(&mut self, name: &[u8], file: FileNumber) {
         if self.latest(name).is_none() || self.is_removed(name) {
             self.put(name, b"", file);
@@ -243,8 +247,8 @@ impl StateLocations {
         }
     }
 
-    /// Forgets a removed state that was created and removed within one file. Otherwise folds it, if
-    /// too many removals are tracked.
+    /// Handles a removal that has become durable. A state that was created and removed within one
+    /// file is forgotten. Any other removal is folded if too many are tracked.
     pub(crate) fn removal_is_durable(&mut self, name: &[u8]) {
         let Some(state) = self.by_name.get(name).copied().filter(|it| it.is_removed) else {
             return;
@@ -361,10 +365,10 @@ impl StateLocations {
 
     /// Returns a state that pins a file without messages.
     ///
-    /// Returns `None` while such files take less than twice the size of all states. Otherwise,
-    /// states that fill a file would be rewritten endlessly, since the new file has no messages
-    /// either. A follower rewrites a state along with its changes, so `bytes_with_changes` counts
-    /// too.
+    /// Returns `None` while such files take less than twice the size of all states. Without this
+    /// threshold, states that fill a whole file would be rewritten endlessly, since the new file
+    /// has no messages either. A follower rewrites a state along with its changes, so
+    /// `bytes_with_changes` counts too.
     pub(super) fn in_empty_file(
         &self,
         segments: &Segments,

@@ -1,4 +1,4 @@
-//! Reports the status of a log's files to its owner. *Both paths.*
+//! Reports the status of a log's files to its owner, the stream. *Both paths.*
 
 use super::Files;
 use crate::Sequence;
@@ -16,7 +16,7 @@ pub struct FileStatus<'a> {
 }
 
 impl FileStatus<'_> {
-    /// `None` for a memory log.
+    /// The stream's directory, or `None` for a memory log.
     pub fn directory(self) -> Option<Arc<StreamDirectory>> {
         Some(Arc::clone(&self.files?.orders.directory))
     }
@@ -37,7 +37,8 @@ impl FileStatus<'_> {
             .is_some_and(|files| files.orders.batch().is_some())
     }
 
-    /// Whether reads of this message have just failed, and will not be retried immediately.
+    /// Whether this message cannot be read for now: its reads have failed too often, or it is
+    /// damaged and its repair is stalled.
     pub fn is_unreadable(self, sequence: Sequence) -> bool {
         if self
             .files
@@ -71,7 +72,7 @@ impl FileStatus<'_> {
             .is_some_and(|files| files.reads.have_failed() || files.index.has_failed_reads())
     }
 
-    /// Whether any needed entries are currently unreadable.
+    /// Whether any needed index entries are currently unreadable.
     pub fn index_has_failed(self) -> bool {
         self.files.is_some_and(|files| files.index.has_failed())
     }

@@ -29,8 +29,8 @@ impl Upkeep<'_> {
         }
     }
 
-    /// Returns a state whose value prevents disk space from being freed until its owner rewrites
-    /// it.
+    /// Returns the name of a state (a named value in the log) whose record keeps an old file from
+    /// being removed or compacted. The caller should rewrite that state.
     pub fn outdated_state(&mut self) -> Option<Box<[u8]>> {
         let files = self.files.as_mut()?;
         let segments = &mut self.messages.segments;
@@ -47,15 +47,16 @@ impl Upkeep<'_> {
         self.files.as_mut()?.reads.take_unreported()
     }
 
-    /// At shutdown, requests the end mark, which is written once no batch is in flight.
+    /// At shutdown, requests the end mark (the record of a clean stop), which is written once no
+    /// batch is in flight.
     pub fn mark_end(&mut self) {
         if let Some(files) = &mut self.files {
             files.end_mark.is_wanted = true;
         }
     }
 
-    /// At shutdown, immediately retries removing what a failure left behind, which the next start
-    /// could not distinguish from damage.
+    /// At shutdown, immediately retries removing the data that failed operations left behind. The
+    /// next start could not distinguish that data from damage.
     pub fn retry_removals(&mut self) {
         if let Some(files) = &mut self.files {
             files.is_resting = false;

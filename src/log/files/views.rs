@@ -2,16 +2,17 @@
 //! changing. *Control path.* Without a view, a removal costs one extra comparison.
 //!
 //! A view reads from the log itself, and *retains* each message that is removed before the view
-//! reaches it. For a message in a file it retains only the location, and neighbours share a *run*,
-//! so a work queue that is drained meanwhile costs almost no memory. Any other message is copied.
+//! reaches it. For a message in a file it retains only the location, and consecutive messages share
+//! one location, called a *run*. A work queue that is drained meanwhile therefore costs almost no
+//! memory. A message that is not durable in a file is copied.
 //!
 //! Invariants:
 //!
 //! - While a view exists, messages are removed one by one.
-//! - A file with a run is not removed, compacted or overwritten. A compacted copy that is already
-//!   replacing it contains the run's messages.
-//! - A view that would retain more than [`KEPT_BYTES_MAX`] is lost, and reports that. It never
-//!   skips a message. Views of chosen messages, of which there may be many, share one such limit.
+//! - A file with a run is not removed, compacted or overwritten. If a compacted copy is already
+//!   replacing the file, that copy contains the run's messages.
+//! - A view that would retain more than [`RETAINED_BYTES_MAX`] is lost, and reports that. It never
+//!   skips a message. Views of selected messages, of which there may be many, share one such limit.
 
 use super::Files;
 use super::orders::Purpose;
@@ -52,9 +53,9 @@ struct View {
     last: Sequence,
     /// If set, the view covers only these messages, in ascending order.
     chosen: Option<Box<[Sequence]>>,
-    /// Copies of whole records.
+    /// Copies of the records of retained messages.
     copies: BTreeMap<Sequence, Box<[u8]>>,
-    /// Keyed by file and first sequence.
+    /// The runs of retained messages, keyed by file and first sequence.
     runs: BTreeMap<(FileNumber, Sequence), Run>,
     kept_bytes: usize,
     window: Window,
@@ -112,8 +113,8 @@ impl<'a> LogViews<'a> {
         })
     }
 
-    /// Opens a view of the `chosen` messages. The caller knows their sequences, so needs no
-    /// `Self::next`.
+    /// Opens a view of the messages in `selection`. The caller knows their sequences, so it does
+    /// not need `Self::next`.
     pub fn open_for(&mut self, mut chosen: Vec<Sequence>) -> ViewId {
         assert!(chosen.is_sorted(), "a view goes forward");
         chosen.retain(|sequence| self.messages.contains(*sequence));
@@ -135,7 +136,7 @@ impl<'a> LogViews<'a> {
         self.views.open.remove(&id);
     }
 
-    /// Closes all views of chosen messages.
+    /// Closes all views of selected messages.
     pub fn close_chosen(&mut self) {
         self.views.open.retain(|_, view| view.chosen.is_none());
     }
@@ -174,6 +175,7 @@ impl<'a> LogViews<'a> {
     /// Reads the view's next message.
     pub fn get(self, id: ViewId, sequence: Sequence) -> Lookup<'a> {
         if self.messages.contains(sequence) {
+            // `true`: count this as a cache hit.
             return look_up(self.messages, self.files, sequence, true);
         }
         let view = self.views.open.get_mut(&id).expect("it has a next message");

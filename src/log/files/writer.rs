@@ -40,8 +40,8 @@ use crate::messages::segments::Segments;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
 
-/// Maximum number of sequences that may be acknowledged before their fsync, because only a bounded
-/// number is skipped after a loss.
+/// Maximum number of sequences that may be acknowledged before their fsync, because after a power
+/// cut, the stream skips only a bounded number of sequences to avoid reusing them.
 pub const EARLY_BATCH_SEQUENCES_MAX: u64 = 1 << 15;
 
 /// Writes a log's changes in commit batches, and tracks how much is written and durable.
@@ -57,9 +57,9 @@ pub(crate) struct CommitWriter {
     needs_flush: bool,
     /// Whether the last write was acknowledged, so that an unsynced batch may follow it.
     is_write_answered: bool,
-    /// Number of changes in synced batches.
+    /// Number of changes in the synced batches submitted so far.
     submitted: u64,
-    /// Number of changes in batches of either kind.
+    /// Number of changes in the batches of either kind submitted so far.
     taken: u64,
     /// The end offset of the written unsynced batches that no synced batch covers yet.
     unsynced_end: Option<u32>,
@@ -98,13 +98,14 @@ pub(crate) struct CommitBatch {
     last_time: u64,
 }
 
-/// A growing file preallocates at least its length divided by this, rounded up to
-/// [`ALLOCATED_UNIT`]. No limit accounts for that space, so it is kept small.
+/// The minimum preallocation for a growing file is its length divided by this. The new size is
+/// rounded up to [`PREALLOC_UNIT`]. No limit accounts for that space, so it is kept small.
 const ALLOCATED_PART: u32 = 16;
 const ALLOCATED_UNIT: u32 = 16 << 10;
-/// A batch that preallocates bypasses the WAL, and waits for the file system's journal. After this
-/// many batches, a log therefore preallocates enough for as many again, within limits. If its
-/// batches are acknowledged early, it doubles the file instead.
+/// A batch that preallocates is slow: it bypasses the write-ahead log, and waits for the file
+/// system's journal. Once a log has written this many batches, it therefore preallocates enough for
+/// the same number of further batches, within limits. If its batches are acknowledged early, it
+/// doubles the file instead.
 const ALLOCATED_BATCHES: u32 = 32;
 const ALLOCATED_AHEAD_MAX: u32 = 1 << 20;
 
@@ -224,8 +225,8 @@ impl CommitWriter {
         (can_answer && self.taken < changes).then_some(BatchKind::Unsynced)
     }
 
-    /// Starts a batch with all changes up to `changes`. Returns the removals, from `first` on, that
-    /// it must record.
+    /// Starts a batch with all changes up to `changes`. Returns the removals, from `first_seq` on,
+    /// that it must record.
     pub(crate) fn begin(
         &mut self,
         kind: BatchKind,
@@ -241,8 +242,8 @@ impl CommitWriter {
         self.removed.take(first)
     }
 
-    /// Appends the batch's commit record, and submits its write. `first` is the log's first
-    /// message.
+    /// Appends the batch's commit record, and submits its write. `first_seq` is the log's first
+    /// sequence.
     pub(crate) fn submit(
         &mut self,
         kind: BatchKind,
@@ -338,7 +339,8 @@ impl CommitWriter {
         self.is_write_answered = true;
     }
 
-    /// Handles a completed unsynced write. After a failure, the next synced batch repeats it.
+    /// Handles a completed unsynced write. After a failure, the next synced batch writes its data
+    /// again.
     pub(super) fn end_unsynced(&mut self, batch: &CommitBatch, is_written: bool) {
         if is_written && self.failures == 0 {
             self.unsynced_end = Some(batch.end);
@@ -371,7 +373,7 @@ impl CommitWriter {
     /// Records that the in-flight batch failed. The next batch includes its changes again.
     pub(super) fn mark_failed(&mut self, error: FileError) {
         self.failures += 1;
-        // A first failure may be specific to one file, so it is not a fault yet.
+        // A first failure may be specific to one file, so it is not reported yet.
         self.fault = (self.failures > 1).then_some(error);
         self.is_flush_wanted = true;
         self.needs_flush = true;

@@ -1,11 +1,11 @@
-//! The body of a checkpoint: a sequence of parts that are written and read one at a time. *Control
-//! path.*
+//! The body of a checkpoint, which follows its head: a sequence of parts that are written and read
+//! one at a time. *Control path.*
 //!
 //! ```text
 //! length u32 | crc u32 | bytes
 //! ```
 //!
-//! Each checksum is seeded with the previous one, and the first with the head's. A part is
+//! Each checksum is seeded with the previous one, and the first with the head's checksum. A part is
 //! therefore valid only at its position in its own checkpoint.
 
 use crate::format::checkpoint::Checkpoint;
@@ -29,7 +29,7 @@ pub(crate) struct BodyWriter {
 }
 
 impl BodyWriter {
-    /// `head` ends with its checksum.
+    /// Starts a checkpoint with the encoded `head`, which ends with its checksum.
     pub(crate) fn after(head: Vec<u8>) -> BodyWriter {
         BodyWriter {
             crc: u32::from_le_bytes(*head.last_chunk().expect("a head has a checksum")),
@@ -38,7 +38,7 @@ impl BodyWriter {
         }
     }
 
-    /// Adds what `write` appends as a part. Returns its length.
+    /// Adds a part that consists of the bytes that `write` appends. Returns their length.
     pub(crate) fn add(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> usize {
         let start = self.waiting.len();
         self.waiting.extend([0; FRAME_BYTES]);

@@ -10,8 +10,8 @@
 //! 7 remove state: name
 //! ```
 //!
-//! Invariant: changes to messages are idempotent. A message below the next sequence is skipped, as
-//! is the removal of an absent one.
+//! Invariant: changes to messages are idempotent. An append below the log's next sequence is
+//! ignored, and so is the removal of a message that does not exist.
 
 use crate::{MESSAGE_BYTES_MAX, NewMessage, SEQUENCE_MAX, Sequence, Stored};
 use trunkline_base::codec::{Put, Take};
@@ -21,7 +21,7 @@ use trunkline_base::subject::Subject;
 #[derive(Clone, Copy, Debug)]
 pub enum Change<'a> {
     Append(Sequence, NewMessage<'a>),
-    /// The next sequence, and the time of the last message.
+    /// Skips sequences. Holds the new next sequence, and the time of the last message.
     SkipTo(Sequence, u64),
     /// Removes an inclusive range of messages.
     Remove(Sequence, Sequence),
@@ -64,6 +64,7 @@ impl<'a> Change<'a> {
             Change::RemoveState(name) => name.len(),
             Change::SkipTo(..) | Change::Remove(..) | Change::Erase(_) => 0,
         };
+        // 32 bytes cover the kind, the numbers and the length prefixes.
         32 + strings
     }
 

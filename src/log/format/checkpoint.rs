@@ -2,8 +2,8 @@
 //!
 //! A checkpoint's *head* lists the segments with their lengths, and holds the log's statistics and
 //! states. It is valid as long as the lengths match. That suffices, because every change extends,
-//! adds or removes a file. Messages are overwritten only after their removal is recorded, and a
-//! compacted copy is shorter than its original.
+//! adds or removes a file. This holds for erasure and compaction too: messages are overwritten only
+//! after their removal is recorded, and a compacted copy is shorter than its original.
 //!
 //! ```text
 //! magic and version [8] | stream u64 | first, first time, last, last time, messages, bytes,
@@ -28,7 +28,8 @@ use std::collections::BTreeMap;
 const MAGIC: [u8; 8] = *b"TRKLCHK\x01";
 const MAGIC_OF_LARGE: [u8; 8] = *b"TRKLCHK\x02";
 
-/// A state as written by `Log::put_state` and `Log::change_state`.
+/// A state (a named value, followed by its deltas) as written by `Log::put_state` and
+/// `Log::change_state`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedState {
     pub value: Vec<u8>,
@@ -38,13 +39,13 @@ pub struct SavedState {
 /// The head of a checkpoint, which summarises a log's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Ascending.
+    /// The segment files and their lengths, in ascending order.
     pub files: Vec<(FileNumber, u64)>,
     pub state: LogState,
-    /// Whether it uses the layout for a large log, which replaces its checkpoint whenever the
-    /// configuration changes.
+    /// Whether the checkpoint uses the layout for a large log. Such a log replaces its checkpoint
+    /// whenever the configuration changes.
     pub is_large: bool,
-    /// Kept encoded, because there can be many and few are needed.
+    /// The states. They are kept encoded, because there can be many and few are needed.
     states: Box<[u8]>,
 }
 
@@ -134,6 +135,7 @@ impl Checkpoint {
             bytes: u64_at(content, 56)?,
             subjects: u64_at(content, 64)?,
         };
+        // The file count is at offset 72. Each file takes 12 bytes.
         let (files, states) = content
             .get(76..)?
             .split_at_checked(12 * u32_at(content, 72)? as usize)?;
@@ -150,7 +152,8 @@ impl Checkpoint {
     /// Number of leading bytes needed to determine the head's length.
     pub const START_BYTES: u64 = 12;
 
-    /// Returns how many bytes [`Checkpoint::from_bytes`] needs of a file that begins with `start`.
+    /// Returns how many bytes [`Checkpoint::from_bytes`] needs of a file that begins with `prefix`.
+    /// `u64::MAX` means the whole file.
     pub fn head_bytes(start: &[u8]) -> u64 {
         let head = start.strip_prefix(&MAGIC_OF_LARGE);
         let head = head.and_then(|rest| u32_at(rest, 0));

@@ -1,8 +1,9 @@
 //! The CRC-32C of records. *Hot path.*
 //!
 //! The `crc32c` crate is fast for long inputs, but for short ones its setup costs more than the
-//! checksum. This crate cannot use the CPU's instructions directly, so a program may install a
-//! function for short inputs. The results are the same either way.
+//! checksum. This crate forbids unsafe code, so it cannot use the CPU's CRC instructions directly.
+//! Instead, the program may install a function for short inputs. The results are the same either
+//! way.
 
 use std::sync::OnceLock;
 
@@ -11,7 +12,7 @@ pub type Crc32c = fn(u32, &[u8]) -> u32;
 
 static FOR_SHORT: OnceLock<Crc32c> = OnceLock::new();
 
-/// From this length on, the library processes three parts in parallel.
+/// From this length on, the `crc32c` crate is used, because it processes three parts in parallel.
 const LONG_BYTES: usize = 768;
 
 /// Installs `function` for the short records of all logs in the process. Only the first call has an

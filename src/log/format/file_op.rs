@@ -33,12 +33,13 @@ pub struct FileOp {
     pub directory: Arc<StreamDirectory>,
     pub file: FileNumber,
     pub work: Work,
-    /// Whether the next operation starts only after this one succeeds. If this one fails, the next
-    /// fails too, without being attempted.
+    /// Whether the next operation is linked to this one in a chain, and starts only after this one
+    /// succeeds. If this one fails, the next fails too, without being attempted.
     pub is_linked: bool,
     /// Whether other streams' work takes priority.
     pub can_wait: bool,
-    /// Whether the operation is part of a batch, which appends to a segment after a commit record.
+    /// Whether the operation is part of a commit batch. Such a batch only appends to a segment,
+    /// after the previous commit record.
     pub is_append: bool,
     /// Whether the result is reported immediately, without waiting for the rest of the chain.
     pub is_early: bool,
@@ -74,7 +75,8 @@ pub enum Work {
     Replace { by: FileNumber },
     /// Move the file aside for an operator.
     Quarantine,
-    /// Compress a closed segment, unless it already is. All other operations see the same content.
+    /// Compress a closed segment, unless it is already compressed. Other operations still see the
+    /// uncompressed content.
     Pack,
     /// Rewrite this segment's index file, without an fsync.
     WriteIndex { bytes: Bytes },
@@ -83,8 +85,8 @@ pub enum Work {
     /// Remove the directory and all its files. Completes once no crash can bring the stream back.
     /// The file number is ignored.
     RemoveStream,
-    /// Rename the directory, if it exists, so that startup ignores it. Linked to a
-    /// [`Work::RemoveStream`], which makes the rename durable.
+    /// Rename the directory, if it exists, so that startup ignores it. It is followed by a linked
+    /// [`FileOpKind::RemoveStream`], which makes the rename durable.
     SetAside,
 }
 
@@ -107,7 +109,7 @@ impl FileNumber {
     /// A new log's first segment.
     pub const FIRST: FileNumber = FileNumber(1);
 
-    /// The checkpoint. `CHECKPOINT_DRAFT` is its successor while being written.
+    /// The checkpoint file. `CHECKPOINT_DRAFT` is the next checkpoint, while that is being written.
     pub const CHECKPOINT: FileNumber = FileNumber(u32::MAX);
     pub const CHECKPOINT_DRAFT: FileNumber = FileNumber(u32::MAX - 1);
 

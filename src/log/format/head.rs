@@ -2,12 +2,13 @@
 //!
 //! ```text
 //! magic and version [8] | stream u64 | number u32 | salt u32 | base u64 | last time u64 |
-//! previous: number u32, length u32, salt u32 | 1 for a copy | 0 [7] | crc u32
+//! previous: number u32, length u32, salt u32 | 1 if compacted | 0 [7] | crc u32
 //! ```
 //!
-//! A segment records the previous segment's length and salt. Recovery therefore knows what must
-//! exist, and can read the records after a damaged header. A compacted copy was complete before it
-//! replaced the segment, so its own length takes precedence.
+//! A segment records the previous segment's length and salt. Recovery therefore knows how long that
+//! segment must be, and can read its records even if its own header is damaged. A compacted copy
+//! was complete before it replaced the segment, so the copy's file length takes precedence over the
+//! length that the next segment records.
 
 use crate::Sequence;
 use crate::format::file_op::FileNumber;

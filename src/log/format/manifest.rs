@@ -4,12 +4,12 @@
 //! lets startup distinguish a missing file from a removed one, and a file copied into the directory
 //! from one whose removal is pending.
 //!
-//! It is written in each segment's first batch, and in the next batch after any change. It is
-//! encoded as a change to the state with the empty name. That state has no value, so compaction
-//! drops the record.
+//! The manifest is written in each segment's first commit batch, and in the next batch after any
+//! change. It is encoded as a change to the state (named value) whose name is empty. No such state
+//! exists, so compaction drops the record.
 //!
 //! ```text
-//! each file: number u32 | 1 needed, 2 spare, 3 missing | if missing: the file after it u32
+//! each file: number u32 | 1 needed, 2 removable, 3 missing | if missing: the file after it u32
 //! ```
 
 use super::file_op::FileNumber;
@@ -32,8 +32,8 @@ pub(crate) enum SegmentStatus {
     Needed,
     /// The segment may be removed at any time.
     Spare,
-    /// Startup found the segment missing. This is reported for as long as the log still reaches
-    /// back to the file `before`.
+    /// Startup found the segment missing. `next_file` is the file that followed it. The entry is
+    /// kept until that file is removed too.
     Missing { before: FileNumber },
 }
 

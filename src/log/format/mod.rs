@@ -6,7 +6,7 @@
 //! | `file_op.rs` | file names, and file operations as values |
 //! | `head.rs` | the header of a segment |
 //! | `record.rs`, `checksum.rs` | the records that follow, and their CRC-32C |
-//! | `ranges.rs`, `manifest.rs` | the records that list removed messages, and files |
+//! | `ranges.rs`, `manifest.rs` | the records that list removed messages and segment files |
 //! | `scan.rs` | the scan for a segment's valid records |
 //! | `checkpoint.rs`, `body.rs` | the head and body of a checkpoint |
 //! | `changes.rs` | the changes that one replica sends to another |

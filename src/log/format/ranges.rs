@@ -1,14 +1,14 @@
 //! Encodes the sequences of removed messages as ranges. *Hot path.*
 //!
-//! The ranges in a record are sorted. Each is two varints: the distance from the previous range,
-//! and its length. An acknowledged work queue message thus usually takes two bytes, and a whole
-//! purge only a few.
+//! The ranges in a record are sorted. Each is two varints: its distance from the end of the
+//! previous range, and its length minus one. An acknowledged work queue message thus usually takes
+//! two bytes, and a whole purge only a few.
 
 use crate::Sequence;
 use std::ops::RangeInclusive;
 use trunkline_base::codec::{Put, Take};
 
-/// The sequences removed since the last batch.
+/// The sequences removed since the last commit batch, as inclusive (first, last) pairs.
 #[derive(Debug, Default)]
 pub(crate) struct Ranges(Vec<(Sequence, Sequence)>);
 

@@ -44,8 +44,8 @@ pub(crate) enum Record<'a> {
     Message(Stored<'a>),
     /// Removed messages, encoded by [`crate::format::ranges`].
     Removed(&'a [u8]),
-    /// Like `Removed`, for messages whose bytes must be overwritten. The next record also removes
-    /// them.
+    /// Like `Removed`, for messages whose bytes must be overwritten. The `Removed` record that
+    /// follows lists them too.
     ToErase(&'a [u8]),
     PutState {
         name: &'a [u8],
@@ -162,8 +162,9 @@ pub(crate) fn damaged_message(bytes: usize) -> Vec<u8> {
     head(MESSAGE, b"", bytes).to_vec()
 }
 
-/// If `bytes` is a single `Erased` record for `offset`, calls `fill` to replace its zeros.
-/// Encrypting known bytes with the keystream that covered a message would reveal that message.
+/// If `bytes` is a single `Erased` record for `offset`, calls `fill` to replace its zero padding,
+/// and updates the checksum. An encrypted store needs this: known bytes encrypted with the
+/// keystream of the erased message would reveal that message.
 pub fn refill_erased(bytes: &mut [u8], offset: u32, fill: impl FnOnce(&mut [u8])) {
     let is_one = first(bytes).is_some_and(|record| record.len() == bytes.len());
     if is_one && bytes[8] == ERASED {
@@ -225,7 +226,7 @@ pub(crate) fn peek(bytes: &[u8]) -> Option<(u32, Option<Sequence>)> {
     Some((u32_at(head, 0)?, sequence))
 }
 
-/// Whether a record may be of a known kind.
+/// Whether a possibly damaged record has a known kind byte, followed by the reserved zero.
 pub(crate) fn has_kind(record: &[u8]) -> bool {
     matches!(record.get(8..10), Some([MESSAGE..=ERASED, 0]))
 }
@@ -261,8 +262,8 @@ const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// Maximum record length for single-bit correction, which then takes about 1 ms.
 const CORRECTED_BYTES_MAX: usize = 64 << 10;
 
-/// Reconstructs the first record in `bytes`, if only its length or a single bit is wrong. A record
-/// with a wrong length must fill `bytes`.
+/// Reconstructs the first record in `bytes`, if only its length field or a single bit is wrong. A
+/// wrong length field is only tolerated if the record spans all of `bytes`.
 pub(crate) fn error_corrected(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
     let difference = |record: &[u8]| Some(u32_at(record, 4)? ^ checksum(record, salt, offset));
     let is_possible = |record: &&[u8]| (HEAD_BYTES..=CORRECTED_BYTES_MAX).contains(&record.len());
@@ -271,10 +272,12 @@ pub(crate) fn error_corrected(bytes: &[u8], salt: Salt, offset: u32) -> Option<V
     }
     let mut record = first(bytes).filter(is_possible)?.to_vec();
     let difference = difference(&record)?;
+    // The flipped bit is in the checksum field itself, so the content is intact.
     if difference.is_power_of_two() {
         return Some(record);
     }
-    // A flipped bit's effect on the checksum depends only on its distance from the end.
+    // A flipped bit's effect on the checksum depends only on its distance from the end. Try each
+    // bit, except in the first 8 bytes (length and checksum).
     let mut effect = 1;
     for bit in (8 * 8..8 * record.len()).rev() {
         effect = (effect >> 1) ^ (POLYNOMIAL * (effect & 1));
@@ -289,6 +292,7 @@ pub(crate) fn error_corrected(bytes: &[u8], salt: Salt, offset: u32) -> Option<V
 /// Computes the salt that makes a short record at `offset` valid. Such a salt exists for any bytes,
 /// so only a second record can confirm it.
 pub(crate) fn salt_of(record: &[u8], offset: u32) -> Option<Salt> {
+    // Run the CRC backwards over the record, from its checksum to the seed.
     let mut register = !u32_at(record, 4)?;
     for byte in record.get(8..)?.iter().rev() {
         for _ in 0..8 {

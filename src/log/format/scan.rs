@@ -9,8 +9,8 @@
 //! clean stop (`end.rs`). After a crash, damage there looks like a torn batch, unless it is a
 //! single flipped bit.
 //!
-//! A scan buffers the file only from the last batch on. It requests the entire rest only when it
-//! meets an incomplete batch.
+//! A scan buffers the file only from the last batch on. It requests the rest of the file only when
+//! it finds an incomplete batch.
 
 use crate::format::head::HEAD_BYTES;
 use crate::format::record::{self, COMMIT_BYTES, Commit, Record, Salt, length};
@@ -69,8 +69,9 @@ pub(crate) fn salt_at_end(data: &[u8]) -> Option<Salt> {
 }
 
 impl Scan {
-    /// Scans a file of `bytes` bytes for records from `start` on, reading from offset `from`.
-    /// `known` is the segment's length, if another file records it.
+    /// Creates a scan of a file that is `bytes` long. Reading begins at offset `from`, and the
+    /// first record is at `start`. `known_length` is the segment's length, if another file records
+    /// it.
     pub(crate) fn new(from: u32, start: u32, bytes: u32, salt: Salt, known: Option<u32>) -> Scan {
         Scan {
             data: Vec::new(),
@@ -107,8 +108,8 @@ impl Scan {
         length(self.read_end())..length(self.limit)
     }
 
-    /// How much of a closed segment's file was read, including preallocated space. 0 for the last
-    /// segment.
+    /// The number of bytes read from a closed segment's file, including preallocated space. 0 for
+    /// the last segment.
     pub(crate) fn closed_bytes(&self) -> u32 {
         if self.is_followed {
             length(self.limit)
@@ -229,9 +230,9 @@ impl Scan {
         (start < end).then(|| self.salvage(end))
     }
 
-    /// Reconstructs the record at `at` if a single bit is flipped. A torn write leaves zeros for a
-    /// missing sector or its remainder, so a byte that now reads zero there does not count as a
-    /// flip.
+    /// Reconstructs the record at offset `at` if a single bit is flipped. A torn write leaves zeros
+    /// up to the end of a sector. So if the wrong byte and the rest of its sector are zero, this is
+    /// a torn write rather than a flipped bit.
     fn with_flipped_bit(&self, at: usize) -> Option<Vec<u8>> {
         let bytes = self.get(at..self.read_end())?;
         let written = record::error_corrected(bytes, self.salt, length(at))?;
@@ -259,7 +260,7 @@ impl Scan {
         false
     }
 
-    /// The next valid commit record, and its end.
+    /// The next valid commit record at or after `from`, and the offset of its end.
     fn next_commit(&self, from: usize) -> Option<(Commit, usize)> {
         let rest = self.get(from..self.read_end())?;
         let wanted = length(COMMIT_BYTES).to_le_bytes();
@@ -273,8 +274,8 @@ impl Scan {
     }
 
     /// Returns the ranges of the valid records that start before `end`, where the next batch
-    /// starts. A repair packs messages without the lost commit records, so a record may extend into
-    /// that batch.
+    /// starts. The last record may extend past `end`, because a repair rewrites messages without
+    /// the commit records that were lost between them.
     fn salvage(&mut self, end: usize) -> Vec<Range<usize>> {
         let mut found: Vec<Range<usize>> = Vec::new();
         let mut at = self.at;
@@ -323,7 +324,7 @@ impl Scan {
         end
     }
 
-    /// The record at `at`, if it is valid and ends before `end`.
+    /// The record at offset `at`, if it is valid and does not extend past `end`.
     fn verified(&self, at: usize, end: usize) -> Option<&[u8]> {
         let bytes = self.get(at..end)?;
         let record = record::verified(bytes, self.salt, length(at))?;

@@ -6,7 +6,8 @@ use crate::format::changes::Change;
 use crate::{Removal, Sequence};
 
 impl Log {
-    /// Applies a change from another log. A removal may need further calls.
+    /// Applies a change from another log. Unless the result is `Done`, a removal is unfinished, and
+    /// the caller must apply the same change again.
     #[inline]
     pub fn apply(&mut self, change: &Change<'_>) -> Forgotten {
         match *change {
@@ -41,8 +42,8 @@ impl Log {
         Forgotten::All
     }
 
-    /// Records in the files only what has been removed so far, so that a batch may start between
-    /// two calls.
+    /// Removes part of `first..=last`. Only the messages removed so far are recorded for the files,
+    /// so that a commit batch may start between two calls.
     fn apply_range(&mut self, first: Sequence, last: Sequence) -> Forgotten {
         let Some(from) = self.first_in(first, last) else {
             return Forgotten::All;

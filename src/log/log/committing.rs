@@ -51,14 +51,15 @@ impl Log {
                 own.require_commit()
             }
             (None, Some(files)) => {
+                // If a batch is needed without new changes, count an empty change to force one.
                 self.changes += u64::from(files.writer.require_flush(self.changes))
             }
             _ => {}
         }
     }
 
-    /// The position before which a crash loses nothing. A power cut may, if the log [is
-    /// early](Log::is_early).
+    /// The position before which a crash loses nothing. A power cut may still lose changes before
+    /// it, if the log acknowledges early ([`Log::allows_early_ack`]).
     #[inline]
     pub fn durable(&self) -> Position {
         match (&self.replication, &self.files) {
@@ -68,7 +69,8 @@ impl Log {
         }
     }
 
-    /// How much of [`Log::changed`] is in the files.
+    /// The local position (see [`Log::local_end`]) up to which changes are durable in this log's
+    /// own files.
     #[inline]
     pub fn written(&self) -> Position {
         let files = self.files.as_ref();
@@ -118,15 +120,16 @@ impl Log {
         self.files.as_ref()?.writer.fault()
     }
 
-    /// Requests that all changes so far become durable. The owner calls this at the end of a turn
-    /// in which something depends on them. Less important changes can wait for a later flush.
+    /// Requests that all changes so far become durable. The owner calls this at the end of any
+    /// event loop pass in which something depends on them. Less important changes can wait for a
+    /// later flush.
     pub fn flush(&mut self) {
         if let Some(files) = &mut self.files {
             files.writer.flush();
         }
     }
 
-    /// While batches are held back, none starts, so all changes made meanwhile become durable
+    /// While batches are paused, none starts, so all changes made meanwhile become durable
     /// atomically.
     pub fn hold_back_commit_batches(&mut self, is_held_back: bool) {
         if let Some(files) = &mut self.files {
@@ -137,7 +140,7 @@ impl Log {
 
 /// File operations and their results.
 impl Log {
-    /// Appends the file operations that are due to `orders`.
+    /// Appends the file operations that are due to `ops`.
     pub fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
         if self.files.as_ref().is_some_and(|files| files.is_deleted) {
             let is_removed = self.durable() == self.end();
@@ -149,6 +152,8 @@ impl Log {
                 files.viewed.update(&self.views);
                 let durable = files.writer.durable();
                 if files.eraser.needs_batch(durable, &files.orders) {
+                    // An erasure needs a further batch. If nothing is pending, count an empty
+                    // change to force one.
                     self.changes += u64::from(durable == self.changes);
                     files.writer.flush();
                 }
@@ -156,7 +161,8 @@ impl Log {
             self.submit();
             if let Some(files) = self.files.as_mut().filter(|files| !files.is_resting) {
                 files.erase(&self.messages.segments);
-                // After a failed fsync, a tail may hold the only copy of acknowledged messages.
+                // After a failed fsync, the tail that would be truncated may hold the only copy of
+                // acknowledged messages.
                 if !files.writer.has_unsynced_acks() {
                     let segments = &self.messages.segments;
                     files.leftovers.clear(segments, &mut files.orders);
@@ -241,8 +247,9 @@ impl Log {
         self.files.as_ref()?.report.as_deref()
     }
 
-    /// Encodes an end mark which claims that the log had `count` more messages. Unless `is_damage`,
-    /// the next open reports no damage, and finds [`crate::LOSS_STATE`] instead.
+    /// Encodes an end mark (the file that records where the log ended) which claims that the log
+    /// had `count` more messages. Unless `is_damage`, the next open reports no damage, and finds
+    /// [`crate::PENDING_LOSS_STATE`] instead.
     pub fn end_mark_beyond(&self, count: u64, is_damage: bool) -> Option<Vec<u8>> {
         let stream = self.files.as_ref()?.orders.directory.number;
         let messages = &self.messages;
@@ -265,7 +272,7 @@ impl Log {
         }
     }
 
-    /// Makes [`Log::delete`] set the files aside instead of removing them.
+    /// Makes [`Log::delete`] move the files aside for an operator instead of removing them.
     pub fn keep_files(&mut self) {
         if let Some(files) = &mut self.files {
             files.is_set_aside = true;

@@ -56,8 +56,8 @@ impl Log {
         Copied::More
     }
 
-    /// Appends removals for some of the sequences in `from..end` that have no message. Advances
-    /// `from`.
+    /// Appends a removal for each range of sequences in `from..end` that has no messages. Does a
+    /// bounded amount of work and advances `from`, so call it until `from` reaches `end`.
     pub fn copy_holes(&self, from: &mut Sequence, end: Sequence, out: &mut Vec<u8>) {
         for _ in 0..SCANNED_PER_SLICE {
             if *from >= end {
@@ -73,6 +73,7 @@ impl Log {
                     let segment = &self.messages.segments[index];
                     let limit = after.map(|next| next.base);
                     let limit = limit.unwrap_or(self.messages.next);
+                    // A segment without gaps can be skipped as a whole.
                     if segment.alive() as u64 == limit - segment.base {
                         limit
                     } else {
@@ -85,7 +86,7 @@ impl Log {
         self.messages.meter.count(price::SLICE);
     }
 
-    /// Appends the log's next sequence, and all replicated states.
+    /// Appends the log's next sequence, and all replicated states (named values).
     pub fn copy_states(&self, out: &mut Vec<u8>) {
         Change::SkipTo(self.messages.next, self.messages.last_time).write(out);
         for (name, state) in self

@@ -1,6 +1,7 @@
-//! Iterates over a range of messages, as far as they are in memory. *Hot path.*
+//! Iterates over a range of messages, for as long as they are in memory. *Hot path.*
 //!
-//! A cursor looks up each segment and each chunk once, and then steps from entry to entry.
+//! A cursor looks up each segment and each chunk once, and then steps from one index entry to the
+//! next.
 
 use super::Log;
 use crate::files::Files;
@@ -14,7 +15,7 @@ use crate::{Filter, Found, MatchCache, Sequence, Stored};
 /// Yields messages in sequence order, skipping removed ones.
 ///
 /// Iteration stops at the end of the log, at a message that is damaged or not in memory, when a
-/// search has used up its slice, or when matches are rare among many subjects. Calling
+/// search has used up its work budget, or when matches are rare among many subjects. Calling
 /// `Messages::next` from [`Cursor::next_sequence`], and then [`Log::get`], reveals the cause and
 /// submits the read. A cursor also yields messages that are not yet durable.
 ///
@@ -26,13 +27,15 @@ pub struct Cursor<'a> {
     files: Option<&'a Files>,
     sieve: Option<Sieve<'a>>,
     next: Sequence,
-    /// No later message matches.
+    /// The last sequence that may match.
     last: Sequence,
     /// The current segment, and its entries that have not been visited yet.
     segment: Option<&'a Segment>,
     entries: &'a [Entry],
+    /// The cached chunk of the segment's bytes that is currently being read.
     window: Window<'a>,
-    /// Whether these messages were just looked up already.
+    /// Whether the caller has just looked up these messages, so that they must not count as cache
+    /// hits again.
     is_again: bool,
 }
 
@@ -104,8 +107,9 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Finds the next entries. From an evicted segment it takes one at a time, because the next
-    /// block may not be loaded, and because these entries have no subjects.
+    /// Sets `entries` to the next entries to visit. Returns `None` if iteration must stop. From a
+    /// segment whose index is evicted, it takes one entry at a time: the next index block may not
+    /// be loaded, and such entries have no subjects.
     fn find_entries(&mut self) -> Option<()> {
         let messages = self.messages;
         let from = self.next;

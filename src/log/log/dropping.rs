@@ -17,7 +17,7 @@ use std::ops::RangeInclusive;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forgotten {
     All,
-    /// Call again in a later slice.
+    /// Call again in a later slice (bounded step) of work.
     More,
     /// Call again when the index has been read.
     Waiting,
@@ -27,8 +27,9 @@ pub enum Forgotten {
 const FORGOTTEN_PER_SLICE: usize = 512;
 
 impl Log {
-    /// Removes the messages of `Messages::leading_segment`, calling `each` with every subject and
-    /// its message count. Does nothing and returns `false` if there are too many subjects.
+    /// Removes the messages of `Messages::leading_segment`, calling `on_subject` with every subject
+    /// and its message count. Does nothing and returns `false` if there is no such segment, or if
+    /// it has too many subjects.
     pub fn drop_leading_segment(&mut self, each: impl FnMut(&[u8], u64)) -> bool {
         assert!(
             !self.needs_single_removals(),
@@ -70,8 +71,8 @@ impl Log {
         self.messages.forget_all(segments)
     }
 
-    /// Removes some messages in `range` from memory, and advances its start past them. The removal
-    /// must already be recorded in the files.
+    /// Removes a bounded number of the messages in `range` from the in-memory index, and advances
+    /// its start past them. The removal must already be recorded in the files.
     pub fn forget_some(&mut self, range: &mut RangeInclusive<Sequence>) -> Forgotten {
         let end = *range.end();
         for _ in 0..FORGOTTEN_PER_SLICE {

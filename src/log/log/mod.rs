@@ -15,7 +15,7 @@
 //! | `copying.rs` | reads the log as changes, for a follower that is far behind |
 //! | `tapping.rs` | reads the log for the archive |
 //! | `rollback.rs` | rolls back the changes of a deposed leader's memory log |
-//! | `rest.rs` | the reason why a slice of work ended |
+//! | `slice_status.rs` | why a slice (a bounded amount of work) ended |
 
 mod applying;
 mod committing;
@@ -145,7 +145,7 @@ impl Log {
         self.messages.next - 1
     }
 
-    /// Like `skip`, but also sets the last message's time to `time`.
+    /// Like `skip_one`, but also sets the last message's time to `time`.
     pub fn skip_at(&mut self, time: u64) -> Sequence {
         self.record(&Change::SkipTo(self.messages.next + 1, time));
         self.messages.next += 1;
@@ -161,7 +161,7 @@ impl Log {
         self.changes += 1;
     }
 
-    /// Removes a message, whose entry must be in memory. Returns `None` if there is no such
+    /// Removes a message, whose index entry must be in memory. Returns `None` if there is no such
     /// message.
     pub fn remove(&mut self, sequence: Sequence, how: Removal) -> Option<Removed> {
         if self.is_leading() && self.contains(sequence) {
@@ -187,6 +187,7 @@ impl Log {
     }
 
     pub fn get(&mut self, sequence: Sequence) -> Lookup<'_> {
+        // `true`: count a message found in memory as a cache hit.
         look_up(&self.messages, self.files.as_deref_mut(), sequence, true)
     }
 
@@ -283,7 +284,7 @@ impl Log {
         self.replication.as_deref()
     }
 
-    /// The log must be a replica.
+    /// Returns the interface for changing the replication state. The log must be a replica.
     #[inline]
     pub fn replicator(&mut self) -> Replicator<'_> {
         Replicator {

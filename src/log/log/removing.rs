@@ -10,9 +10,9 @@ use crate::format::changes::Change;
 use crate::{Removal, Sequence};
 
 impl Log {
-    /// Removes the message `first`, which must exist and be indexed, and any number of its
-    /// successors up to `last`. Returns the sequence up to which none remain. The cost is per
-    /// message, so the range must be short.
+    /// Removes the message `first`, and possibly further messages up to `last`. `first` must exist,
+    /// and its index entry must be in memory. Returns the last sequence of the range that was
+    /// removed. The cost is per message, so the range must be short.
     pub fn remove_range(&mut self, first: Sequence, last: Sequence) -> Sequence {
         let index = self.messages.segments.index_of(first);
         let index = index.expect("the message is there");

@@ -1,19 +1,21 @@
-//! Fills a replica's holes with messages from other replicas. *Control path.*
+//! Fills a replica's holes (damaged byte ranges in its segments) with messages from other replicas.
+//! *Control path.*
 //!
-//! The owner polls [`Log::wanted_message`] for the next missing message, and responds with
-//! [`Log::put_back`], [`Log::note_removed`] or [`Log::give_up`]. The log repairs one hole at a
-//! time:
+//! The owner polls [`Log::poll_missing_message`] for the next missing message, and responds with
+//! [`Log::restore_message`], [`Log::mark_removed_elsewhere`] or [`Log::mark_unrecoverable`]. The
+//! log repairs one hole at a time, by overwriting it with patches. A hole that no replica can fill
+//! is parked:
 //!
 //! ```text
-//! open ──► all its sequences are answered ──► its patches are written ──► repaired
+//! open ──► all its sequences are resolved ──► its patches are written ──► repaired
 //!                        │                                 └──► the log is reopened
 //!                        └──► parked ──► its loss is listed, or its message removed ──► open
 //! ```
 //!
 //! Invariants:
 //!
-//! - A follower applies no entry while its index lacks a message that may be restored, because it
-//!   would miss that message's removal.
+//! - A follower applies no Raft entry while its index lacks a message that may be restored, because
+//!   it would miss that message's removal.
 //! - Neither a commit record's first sequence nor a file removal advances past a hole that may be
 //!   filled.
 //! - A hole with a lost message is filled only once the files list that loss.
@@ -31,8 +33,9 @@ use std::ops::RangeInclusive;
 const VERIFIED_AT_ONCE: usize = 256 << 10;
 
 impl Log {
-    /// Reads one slice of the messages from `next` on, to detect damage. [`Rest::Idle`] means that
-    /// every message is intact, repaired or given up on.
+    /// Reads one slice (a bounded amount) of the messages from `next` on, to detect damage.
+    /// [`SliceStatus::Idle`] means that every message is intact, repaired or known to be
+    /// unrecoverable.
     pub fn verify_messages(&mut self, next: &mut Sequence) -> Rest {
         if self.files.is_none() {
             return Rest::Idle;
@@ -75,7 +78,8 @@ impl Log {
     pub fn begin_repairs(&mut self) {
         if let Some(files) = self.files.as_mut().filter(|it| !it.holes.has_repairer) {
             files.holes.has_repairer = true;
-            // The owner has continued without the headers of such a message.
+            // The owner has already skipped the headers of any message that a read found damaged,
+            // so the log must be reopened after the repair.
             files.holes.needs_reopening |= files.holes.open.iter().any(Hole::is_indexed);
         }
     }
@@ -255,7 +259,7 @@ impl Log {
         }
     }
 
-    /// Supplies the wanted message from another replica. Returns whether it fits the hole.
+    /// Supplies the missing message from another replica. Returns whether it fits the hole.
     pub fn put_back(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
         let holes = &mut self.files.as_mut().expect("it has a hole").holes;
         let hole = holes.open.front().expect("it has wanted a message");
@@ -279,7 +283,7 @@ impl Log {
         fits
     }
 
-    /// Reports that another replica has removed the wanted message, and its successors before
+    /// Reports that another replica has removed the missing message, and its successors before
     /// `end`.
     pub fn note_removed(&mut self, sequence: Sequence, end: Sequence) {
         let end = self.pass_wanted(end);
@@ -289,7 +293,7 @@ impl Log {
             .remove_lost(&(sequence..=end - 1));
     }
 
-    /// Reports that no replica has the wanted message, or its successors before `end`.
+    /// Reports that no replica has the missing message, or its successors before `end`.
     pub fn give_up(&mut self, end: Sequence) {
         self.pass_wanted(end);
         self.files
@@ -306,7 +310,7 @@ impl Log {
         holes.next
     }
 
-    /// Schedules the patches of the first hole, once all its sequences are answered. Returns
+    /// Schedules the patches of the first hole, once all its sequences are resolved. Returns
     /// `false` if it must wait.
     fn schedule_patches(&mut self, losses: &Losses) -> bool {
         let files = self.files.as_ref().expect("it has a hole");
@@ -326,11 +330,12 @@ impl Log {
             _ => Filler::Empty,
         };
         let is_worth = filler == Filler::Empty || !records.is_empty();
-        // An erasure must not be undone.
+        // Do not restore a message that was removed in the meantime, which could undo an erasure.
         let is_removed = hole.is_indexed() && !self.contains(hole.sequences.start);
         let records = if is_removed { &[] } else { &records[..] };
         let patches = hole.patches(records, filler).filter(|_| is_worth);
-        // A checkpoint from before the damage expects different messages at these offsets.
+        // Wait until the checkpoint is invalidated. A checkpoint from before the damage expects
+        // different messages at these offsets.
         if patches.is_some() && !hole.is_indexed() && !files.checkpoints.is_voided() {
             return false;
         }

@@ -15,11 +15,13 @@ impl Log {
         if let Some([.., scrubbed_at]) = mark.and_then(|it| (&it.value[..]).numbers::<4>()) {
             own.scrubbed_at = own.scrubbed_at.max(scrubbed_at);
         }
+        // If the files record a different position, count an empty change to force a commit batch.
         self.changes += u64::from(stored != Some(applied));
         self.replication = Some(Box::new(own));
     }
 
-    /// Ends replication. A batch that was being held is never submitted.
+    /// Ends replication. A commit batch that was held back until its Raft entry commits is never
+    /// submitted.
     pub fn end_replication(&mut self) {
         let held = self.replication.take().and_then(|own| own.first_held());
         if let (Some(files), Some(first)) = (&mut self.files, held) {
@@ -38,8 +40,9 @@ impl Log {
         self.widen_first_entry();
     }
 
-    /// Adds the changes so far to entry 1, unless the first batch is in flight. That batch may have
-    /// failed, and no group closes entries before it is durable.
+    /// Adds the changes so far to entry 1, unless the first batch is in flight. This may be needed
+    /// again because that batch can fail. The Raft group closes no entry until the batch is
+    /// durable.
     pub fn widen_first_entry(&mut self) {
         if self.files().has_batch_in_flight() {
             return;
@@ -54,7 +57,7 @@ impl Log {
         self.replication.is_some()
     }
 
-    /// The entries that are applied in memory.
+    /// The Raft entries that are applied in memory.
     pub fn applied(&self) -> Applied {
         self.replication
             .as_ref()

@@ -1,4 +1,4 @@
-//! The result of one slice of work on a log. *Hot path.*
+//! The result of one slice (a bounded amount) of work on a log. *Hot path.*
 
 use crate::Log;
 
@@ -6,16 +6,17 @@ use crate::Log;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Rest {
-    /// More work remains. Call again in a later turn.
+    /// More work remains. Call again in a later pass of the event loop.
     More,
     /// A message is being read from or written to a file. Call again when that completes.
     Reading,
-    /// Nothing to do until the next event, or the deadline that the caller's component reports.
+    /// Nothing to do until the next event, or until the deadline that the called component reports.
     Idle,
 }
 
 impl Rest {
-    /// Why a search of `log` ended without a result.
+    /// Returns the status for a search of `log` that paused without a result: `Reading` if it waits
+    /// for an index, and otherwise `More`.
     pub fn of_search(log: &Log) -> Rest {
         if log.awaits_index() {
             Rest::Reading

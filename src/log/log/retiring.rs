@@ -1,7 +1,8 @@
 //! Prepares the removal of files without messages. *Control path.*
 //!
-//! Such a file may hold the only record that older messages or a state were removed. Rewriting
-//! those records is a change to the log, and the file is removed once that change is durable.
+//! Such a file may hold the only record of the removal of older messages, or of a state (a named
+//! value). Rewriting those records is a change to the log, and the file is removed once that change
+//! is durable.
 
 use super::Log;
 use crate::files::Files;
@@ -31,15 +32,16 @@ impl Log {
             let segments = &self.messages.segments;
             let index = segments.with_file(number);
             let Some(index) = index.filter(|index| segments[*index].alive() == 0) else {
-                // It was still the open segment and has received new messages, or a failed batch
-                // replaced it.
+                // The file is no longer empty or no longer exists: it was still the open segment
+                // and has received new messages, or a failed batch replaced it.
                 let files = self.files.as_mut().expect("the log is in files");
                 files.emptied.forget(number);
                 continue;
             };
-            // Commit records already declare all messages up to here removed. Any later file may
-            // hold the only record that earlier messages were removed. Such files are removed one
-            // at a time, because a crash could otherwise bring back the wrong one of two.
+            // A file before the log's first message is simple to remove, because commit records
+            // already declare all messages up to there removed. Any later file may hold the only
+            // record that earlier messages were removed. Those later files are removed one at a
+            // time, because a crash could otherwise bring back the wrong one of two.
             let is_oldest = segments[index + 1].base <= first;
             let due = due.or_else(|| self.prepare_removal(index, is_oldest));
             // The removal also deletes the index file, so it must not overtake that file's write.
@@ -98,6 +100,8 @@ impl Log {
         let files = self.files.as_mut()?;
         let segments = &mut self.messages.segments;
         if !is_oldest {
+            // If this file records removals from an earlier segment, record all of that segment's
+            // gaps again.
             for earlier in 0..index {
                 let end = segments[earlier + 1].base;
                 let segment = &mut segments[earlier];
@@ -116,7 +120,8 @@ impl Log {
         }
         let last = segments.back().and_then(|segment| segment.file.as_ref());
         if last.is_none_or(|file| file.durable <= HEAD_BYTES) {
-            // The open segment needs a commit record first, or this file would hold the only one.
+            // The open segment needs a commit record first, because the file to be removed may hold
+            // the only one. Count an empty change to force a batch.
             self.changes += 1;
         }
         self.changes += u64::from(files.manifests.must_release(number));

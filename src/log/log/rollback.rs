@@ -22,6 +22,8 @@ pub struct Rollback {
 }
 
 impl Log {
+    /// Returns the data needed to undo `change`. Appends and skips need none, because a rollback
+    /// simply stops copying before them.
     pub(super) fn undo_of(&mut self, change: &Change<'_>) -> Option<Undo> {
         match *change {
             Change::Append(..) | Change::SkipTo(..) => None,
@@ -40,8 +42,8 @@ impl Log {
         }
     }
 
-    /// Whether messages must be removed one by one, so that a rollback can restore them or a view
-    /// can retain them.
+    /// Whether messages must be removed one by one, so that a rollback can restore them, or a view
+    /// (a point-in-time reader) can retain them.
     pub fn needs_single_removals(&self) -> bool {
         self.files.is_none() && self.is_leading() || !self.views.is_empty()
     }
@@ -73,7 +75,8 @@ impl Rollback {
         }
     }
 
-    /// Runs one slice. Returns `true` when done.
+    /// Copies one slice (a bounded amount) of the committed messages to the new log. Returns `true`
+    /// when done.
     pub fn step(&mut self, old: &mut Log) -> bool {
         let slice = old.slice();
         while !old.meter.has_reached(slice) {

@@ -11,15 +11,16 @@ use std::ops::Range;
 /// Size at which a memory log replaces an open segment that has no messages.
 const EMPTY_BYTES_KEPT: u32 = 4096;
 
-/// Disk space is freed in whole segments, so a segment's size is the log's current size or its
-/// limit divided by these factors. A new file costs several fsyncs, so there are minimum sizes.
+/// Disk space is freed in whole segments, so segments must be small relative to the log. A
+/// segment's size is the smaller of the log's current size divided by `SIZE_DIVISOR`, and its limit
+/// divided by `LIMIT_DIVISOR`. A new file costs several fsyncs, so each of the two has a minimum.
 const HELD_PART: u64 = 8;
 const HELD_SEGMENT_BYTES_MIN: u64 = 8 << 20;
 const LIMIT_PART: u64 = 16;
 const LIMIT_SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
-/// Segment size on a full disk, where records of acks and removals consume the reserve, and must be
-/// freed soon.
+/// Segment size on a full disk. The records of acks and removals then consume the disk's reserve,
+/// so their space must be freed soon.
 const FULL_DISK_SEGMENT_BYTES: u64 = 64 << 10;
 
 /// How far a segment may grow beyond its usual size during a burst. Publishers are paused when this
@@ -53,8 +54,8 @@ impl Log {
     }
 
     /// The closing size during a burst. A new segment's first batch waits until all earlier ones
-    /// are durable, so a segment may grow further while its batches are acknowledged before their
-    /// fsync.
+    /// are durable, which would stall early acks. A segment may therefore grow further while its
+    /// batches are acknowledged before their fsync.
     #[cold]
     fn closing_bytes_in_burst(&self) -> usize {
         let usual = self.closing_bytes();

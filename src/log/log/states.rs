@@ -1,4 +1,5 @@
-//! Changes and reads a log's states. *Both paths.*
+//! Changes and reads a log's states: named values that are stored alongside the messages. *Both
+//! paths.*
 
 use super::Log;
 use crate::format::changes::Change;
@@ -15,7 +16,7 @@ impl Log {
         self.write_state(&Record::PutState { name, value });
     }
 
-    /// Appends an opaque change to a state.
+    /// Appends a delta to a state. The log does not interpret it.
     pub fn change_state(&mut self, name: &[u8], change: &[u8]) {
         self.record(&Change::ChangeState(name, change));
         self.tap_state_change(name);
@@ -64,7 +65,8 @@ impl Log {
         }
     }
 
-    /// Rewrites a state unchanged. This is not replicated.
+    /// Writes a state again, unchanged, so that older files no longer need to keep it. This is not
+    /// replicated.
     pub fn rewrite_state(&mut self, name: &[u8]) {
         let Some(SavedState { value, changes }) = self.states().get(name).cloned() else {
             return self.write_state(&Record::RemoveState { name });
@@ -78,8 +80,8 @@ impl Log {
         }
     }
 
-    /// Returns a state that its owner should rewrite, because the log keeps all its changes in
-    /// memory.
+    /// Returns the name of a state that has accumulated too many deltas, all of which the log keeps
+    /// in memory. Its owner should write a new full value.
     pub fn take_overgrown_state(&mut self) -> Option<Box<[u8]>> {
         match &mut self.files {
             Some(files) => files.checkpoints.values.take_overgrown(),

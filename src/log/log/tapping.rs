@@ -1,4 +1,5 @@
-//! Handles the requests of a log's [`Tap`] reader. *Control path.*
+//! Handles the requests with which the archive reads a log. The log's [`Tap`] tracks what has
+//! changed since the last request. *Control path.*
 //!
 //! A memory log returns no messages, because the archive stores only its stream's definition.
 
@@ -33,11 +34,12 @@ impl Log {
         if new == 0 && tap.removed.is_empty() && tap.changed_states.is_empty() {
             TapState::Unchanged
         } else {
+            // Estimate the new bytes from the average message size.
             TapState::Changed(new.min(count) * (self.bytes() / count.max(1)))
         }
     }
 
-    /// Whether the reader is waiting for its cut to become durable.
+    /// Whether the reader is waiting for its cut (a consistent point in the log) to become durable.
     #[inline]
     pub fn has_awaited_cut(&self) -> bool {
         self.tap
@@ -45,7 +47,7 @@ impl Log {
             .is_some_and(|tap| self.durable() < tap.cut_at)
     }
 
-    /// Records an erasure for the archive. It survives restarts and leader changes.
+    /// Records an erasure for the archive. The record survives restarts and leader changes.
     pub fn record_erasure(&mut self, sequence: Sequence) {
         match self.states().contains_key(ERASED_STATE) {
             _ if self.files.is_none() => {}
@@ -144,6 +146,7 @@ impl Log {
         Ok(chunk)
     }
 
+    /// Lists the ranges of existing messages in `from..end`, without reading them.
     fn scan(&self, mut from: Sequence, end: Sequence) -> Chunk {
         let mut chunk = Chunk {
             next: from,
@@ -212,6 +215,7 @@ impl Log {
         Ok(chunk)
     }
 
+    /// Describes the log's current state as a cut, and makes sure that this state becomes durable.
     fn cut(&mut self, tap: &mut Tap, next: Sequence, time: u64) -> Cut {
         if self.is_replicated() {
             self.confirm_lead()
@@ -251,6 +255,7 @@ impl Log {
         })
     }
 
+    /// Forgets the first `count` erasures, which the archive has applied.
     fn forget_erasures(&mut self, count: usize) {
         match self.erased_state().get(count * size_of::<Sequence>()..) {
             _ if count == 0 => {}

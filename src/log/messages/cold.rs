@@ -1,15 +1,16 @@
 //! The subjects that have messages in cold segments. *Both paths.*
 //!
-//! A closed segment with many subjects is *cold*: it has no in-memory row per subject. Instead, its
-//! index file lists each subject's messages (`segment/postings.rs`). That file outlives the process
-//! and its [`SubjectId`]s, so it identifies a subject by a *number* that checkpoints persist.
+//! A closed segment with many subjects is *cold*: it keeps no per-subject counts in memory.
+//! Instead, its index file lists each subject's messages (`segment/postings.rs`). That file
+//! outlives the process and its [`SubjectId`]s, so it identifies a subject by a *number* that
+//! checkpoints persist.
 //!
 //! Invariants:
 //!
 //! - A subject has a number exactly as long as it has cold messages. The number is then reused.
 //!   Index files may still contain it, but only for removed messages.
 //! - A subject's last cold message is always known, so removing a later message needs no read.
-//! - Its first message may be unknown. [`SubjectState::first`] is then only a lower bound.
+//! - A subject's first message may be unknown. [`SubjectState::first`] is then only a lower bound.
 
 use super::subjects::{SubjectId, SubjectState};
 use crate::Sequence;
@@ -30,7 +31,8 @@ pub(crate) struct ColdSubjects {
 #[derive(Debug)]
 enum Slot {
     Free,
-    /// Named by a checkpoint whose messages for this subject have not been loaded yet.
+    /// Reserved for a subject that a checkpoint names, but whose messages have not been loaded yet.
+    /// Holds the subject's name.
     Saved(Box<[u8]>),
     Used(ColdSubject),
 }
@@ -39,8 +41,8 @@ enum Slot {
 pub(crate) struct ColdSubject {
     pub(crate) id: SubjectId,
     pub(crate) number: u32,
-    /// The count and last sequence of its cold messages. The count is too high if damage has hidden
-    /// the subject of some.
+    /// The number of the subject's cold messages, and the sequence of the last one. The count is
+    /// too high if damage has hidden the subject of some of them.
     pub(super) count: u64,
     pub(super) last: Sequence,
     /// The progress of the search for the subject's first message in the whole log.
@@ -98,11 +100,12 @@ impl ColdSubjects {
             + (self.numbers.capacity() + self.free.capacity()) * size_of::<u32>()
     }
 
-    /// Adds the messages `more` to a subject's cold ones. `first` is its first message in the whole
-    /// log, and is ignored if it already has cold messages.
+    /// Adds the messages `added` to a subject's cold ones. `first` is the subject's first message
+    /// in the whole log, and is ignored if the subject already has cold messages.
     pub(super) fn add(&mut self, id: SubjectId, more: SubjectState, first: Sequence) {
         if let Some(subject) = self.get_mut(id) {
             subject.count += more.count;
+            // The subject already has a number.
             return subject.set_last(subject.last.max(more.last));
         }
         let number = self.free.pop().unwrap_or_else(|| {
@@ -162,7 +165,7 @@ impl ColdSubjects {
         }
     }
 
-    /// `messages` is the number of messages in cold segments.
+    /// Panics if the state is inconsistent. `messages` is the number of messages in cold segments.
     pub(super) fn check_invariants(&self, messages: u64) {
         let ColdSubjects {
             numbers,

@@ -1,5 +1,6 @@
 //! Keeps the per-subject state correct as segments become cold and lose messages, and finds a
-//! subject's messages in them. *Both paths.* `cold.rs` defines cold segments.
+//! subject's messages in them. *Both paths.* A cold segment keeps no rows (per-subject counts) in
+//! memory. Its index file has postings instead: its messages, sorted by subject. See `cold.rs`.
 //!
 //! For one subject, whose messages are marked `x`:
 //!
@@ -15,7 +16,7 @@
 //! searches that resume after each read of postings:
 //!
 //! ```text
-//! Search::At(sequence) ──── a segment has a match ────► Search::Found(sequence)
+//! ResumeAt(sequence) ────── a segment has a match ────────────► Found(sequence)
 //!          ▲                                                      │
 //!          └────────────── that message is removed ───────────────┘
 //! ```
@@ -30,9 +31,9 @@ use std::ops::Range;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
 
-/// A segment with more subjects than this becomes cold, provided that the log averages
-/// `MESSAGES_PER_SUBJECT` messages per subject. With fewer, the rows of all segments take less
-/// memory than the subjects themselves.
+/// A segment with more subjects than this becomes cold, provided that the log averages at least
+/// `MESSAGES_PER_SUBJECT` messages per subject. With a lower average, the rows of all segments take
+/// less memory than the subjects themselves.
 const ROWS_MAX: usize = 256;
 const MESSAGES_PER_SUBJECT: u64 = 4;
 
@@ -174,7 +175,8 @@ impl Messages {
             match last_cold {
                 Some(last) if last == subject.last => {}
                 Some(last) => subject.set_last(last),
-                // Any remaining ones were attributed to another subject after damage.
+                // No cold message of the subject was found. Any that it still counts were
+                // attributed to another subject after damage.
                 None => {
                     state.count -= left;
                     self.cold.end(id);
@@ -212,7 +214,8 @@ impl Messages {
         self.subjects.set_state(id, state);
     }
 
-    /// Finds the last message of a subject that has none from `gone` on.
+    /// Finds the last message of a subject that has no messages at or after `removed`. `last_cold`
+    /// is its last cold message, if any.
     fn last_before(&mut self, id: SubjectId, gone: Sequence, cold: Option<Sequence>) -> Sequence {
         let index = self.segments.nearest(gone);
         let mut visits = 0;
@@ -238,8 +241,8 @@ impl Messages {
     }
 
     /// Loads the entries that a rebuild found in a cold segment's file. Messages that it did not
-    /// find are kept as damaged. Their subject is known only if they are one of a subject's tracked
-    /// endpoints.
+    /// find are kept as damaged. Their subject is known only if they are a subject's known first,
+    /// last or second-to-last cold message.
     pub(crate) fn load_collected_cold(&mut self, index: usize, found: Vec<Entry>) {
         let missing = self.segments[index].missing_among(&found);
         let mut subjects = vec![None; missing.len()];

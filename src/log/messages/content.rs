@@ -1,13 +1,13 @@
 //! The records of a segment that are in memory. *Hot path.*
 //!
-//! Records are stored in chunks (`Piece`). No record spans two chunks, so each is one slice. New
-//! records are appended to the *tail*, which becomes a chunk when it is full.
+//! Records are stored in chunks. No record spans two chunks, so each record is one contiguous
+//! slice. New records are appended to the *tail*, which becomes a chunk when it is full.
 //!
 //! Offsets are relative to the segment. A chunk keeps its start offset forever, even when the
 //! records of removed messages are compacted out of it.
 //!
-//! Records bound for a file are checksummed together, when the tail is closed or before a batch
-//! takes them. That costs half as much as checksumming each record right after copying it.
+//! Records bound for a file are checksummed together, when the tail is closed or before a commit
+//! batch takes them. That costs half as much as checksumming each record right after copying it.
 
 use crate::format::record::{self, Salt, length};
 use bytes::Bytes;
@@ -20,8 +20,8 @@ pub(crate) const PIECE_BYTES: usize = 256 << 10;
 /// Initial capacity of a tail.
 const TAIL_BYTES_MIN: usize = 512;
 
-/// Bytes of removed messages that a tail may hold without being closed early. No limit accounts for
-/// them.
+/// Bytes of removed messages that a tail may hold without being closed early. The amount is bounded
+/// because no memory limit accounts for those bytes.
 const TAIL_REMOVED_KEPT: usize = 32 << 10;
 
 #[derive(Debug, Default)]
@@ -42,13 +42,15 @@ pub(crate) struct Content {
 #[derive(Debug)]
 struct Piece {
     start: u32,
-    /// Where the next chunk started when this one was closed.
+    /// The end offset at the time the chunk was closed. It stays the same if records are compacted
+    /// out.
     end: u32,
     bytes: Bytes,
     /// Bytes of removed messages in the chunk.
     removed: usize,
     need: Cell<Usage>,
-    /// `Some` if the chunk was read for a replay, and `Some(true)` once a cursor has entered it.
+    /// `None` unless the chunk was read for a sequential reader. Otherwise, whether a cursor has
+    /// entered it.
     is_entered: Cell<Option<bool>>,
 }
 
@@ -188,7 +190,7 @@ impl Content {
     }
 
     /// Returns the window around `offset` for a cursor, and whether it is the first cursor to enter
-    /// a replay's chunk. With `is_again`, only an awaited chunk is marked as used.
+    /// a sequentially read chunk. With `is_again`, only an awaited chunk is marked as used.
     pub(crate) fn enter(&self, offset: u32, is_again: bool) -> Option<(Window<'_>, bool)> {
         if offset >= self.tail_start {
             return Some((self.tail(), false));
@@ -202,8 +204,8 @@ impl Content {
         Some((piece.window(), was_entered == Some(false)))
     }
 
-    /// Records that a replay has reached the chunk at `start`. If it came from the preceding chunk,
-    /// marks that one as unused and returns its range.
+    /// Records that a sequential reader has reached the chunk at `start`. If it came from the
+    /// preceding chunk, marks that one as unused and returns its range.
     pub(crate) fn pass_before(&self, start: u32) -> Option<Range<u32>> {
         let before = &self.pieces[self.piece_at(start)?.checked_sub(1)?];
         let is_near = ((start - before.end) as usize) < PIECE_BYTES / 4;
@@ -284,8 +286,9 @@ impl Content {
             piece.bytes = records.into();
             piece.removed = 0;
         }
-        // No limit accounts for the tail's capacity, so only a long preceding chunk justifies a
-        // large one. Shrinking costs a copy, so it must free at least half.
+        // No memory limit accounts for the tail's capacity, so shrink it unless the preceding chunk
+        // is long, which suggests that the tail will fill up too. Shrinking costs a copy, so it
+        // must free at least half.
         let before = self.pieces.last().map_or(0, |piece| piece.bytes.len());
         let enough = 2 * self.tail.len().max(TAIL_BYTES_MIN);
         if before < PIECE_BYTES / 4 && self.tail.capacity() >= 2 * enough {
@@ -365,7 +368,7 @@ impl Content {
         Some(range)
     }
 
-    /// Like `close`, for a tail that is not full. The chunk has no spare capacity.
+    /// Like `close_tail`, for a tail that is not full. The chunk has no spare capacity.
     pub(crate) fn close_early(&mut self) -> Option<Range<u32>> {
         self.set_tail_capacity(self.tail.len());
         let range = self.close()?;
@@ -373,7 +376,6 @@ impl Content {
         Some(range)
     }
 
-    /// The tail's capacity.
     pub(crate) fn tail_bytes(&self) -> usize {
         self.tail.capacity()
     }

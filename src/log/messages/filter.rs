@@ -10,7 +10,8 @@ pub struct Filter {
     /// Empty means all subjects.
     patterns: Vec<Box<[u8]>>,
     is_literal: bool,
-    /// For a single pattern, the length before its first wildcard, or 0 if it has none.
+    /// The length of the text before the first wildcard. 0 unless there is exactly one pattern, and
+    /// it has a wildcard.
     prefix: u32,
     bytes: usize,
 }
@@ -28,6 +29,8 @@ impl Filter {
             if pattern.as_bytes() == b">" {
                 return Filter::all();
             }
+            // `is_all` holds only before the first pattern is added, so both shortcuts apply only
+            // to a single pattern.
             filter.is_literal = filter.is_all() && pattern.is_literal();
             filter.prefix = if filter.is_all() && !pattern.is_literal() {
                 literal_prefix(pattern)

@@ -1,9 +1,10 @@
 //! Searches for messages by filter and by time. *Hot path.*
 //!
-//! An evicted segment's summary suffices if the search covers the whole segment, or needs only a
-//! subject's first or last message. In a cold segment, the postings suffice for a few subjects.
-//! Otherwise the search pauses until the postings or entries are loaded. See
-//! [`Messages::awaits_index`].
+//! An evicted segment has only a summary in memory instead of its index entries. The summary
+//! suffices if the search covers the whole segment, or needs only a subject's first or last
+//! message. A cold segment's summary lists no subjects. There, the postings (the on-disk message
+//! lists per subject) suffice if few subjects match. Otherwise the search pauses until the postings
+//! or entries are loaded. See [`Messages::awaits_index`].
 
 use super::Messages;
 use super::filter::Filter;
@@ -14,7 +15,7 @@ use super::wanted::Waiting;
 use crate::{Found, Sequence};
 use std::ops::Range;
 
-/// Number of entries that one slice of a search for headers visits.
+/// Number of entries that one slice (a bounded step) of a search for headers visits.
 const ENTRIES_SLICE: usize = 4096;
 
 /// The matching messages on one side of a sequence, according to a summary.
@@ -33,6 +34,8 @@ impl Side {
             let (count, nearest) = match first >= from {
                 true => (count, first),
                 false if last < from => return Some(()),
+                // The subject has messages on both sides, but only its last one can be at or after
+                // `from`.
                 false if last == from || count == 2 => (1, last),
                 false => return None,
             };
@@ -51,6 +54,7 @@ impl Side {
                 side.count += state.count;
                 side.nearest = side.nearest.max(Some(state.last));
             }
+            // The summary cannot tell how many match if a subject has messages on both sides.
             (state.first >= before || state.last < before).then_some(())
         })?;
         Some(side)
@@ -67,8 +71,8 @@ enum SummaryQuery {
 }
 
 impl Messages {
-    /// Queries an evicted segment. Returns `None` if its entries are needed, or the slice is used
-    /// up.
+    /// Queries an evicted segment. Returns `Ok(None)` if its entries are needed or the work budget
+    /// is used up, and `Err` if postings must be read first.
     fn ask(
         &self,
         segment: &Segment,
@@ -335,8 +339,8 @@ impl Messages {
         Some(self.next)
     }
 
-    /// Yields the sequence, subject and counted size of each message from `from` on, without
-    /// reading it. Stops early at an index that is being loaded.
+    /// Yields the sequence, subject and size (as limits count it) of each message from `from` on,
+    /// without reading it. Stops early at an index that is being loaded.
     pub fn sizes(&self, from: Sequence) -> impl Iterator<Item = (Sequence, SubjectId, u64)> {
         let storage = self.storage();
         let segments = self.segments_from(from);

@@ -1,8 +1,10 @@
-//! Lists the subjects that match a filter, in slices. *Hot path.*
+//! Lists the subjects that match a filter, a bounded amount of work (one slice) at a time. *Hot
+//! path.*
 //!
-//! A walk of the trie visits the matches, and the children at each wildcard. If a large share of
-//! all subjects matches, a scan by id costs no more. A scan also finds subjects roughly in the
-//! order of their messages, which makes those cheaper to sort and read.
+//! There are two methods. A *walk* of the subject trie costs one visit per match, plus one per
+//! child at each wildcard. A *scan* goes through all subjects by id, which costs no more if a large
+//! share of them matches. A scan also finds subjects roughly in the order of their messages, which
+//! makes those cheaper to sort and read.
 
 use super::Messages;
 use super::filter::Filter;
@@ -13,7 +15,7 @@ use trunkline_base::subject;
 
 /// Number of trie nodes that one slice visits.
 const SUBJECTS_SLICE: u32 = 4096;
-/// The cost in steps of one node in a long walk.
+/// The work charged to the meter for each node of a walk that spans several slices.
 const VISIT: usize = price::SLICE / SUBJECTS_SLICE as usize;
 
 /// Number of nodes sampled to estimate the share of matching subjects.
@@ -72,7 +74,8 @@ impl Messages {
             found.extend(self.subjects.find(subject));
             return true;
         }
-        // Enough for any number of patterns without wildcards.
+        // A pattern without wildcards visits fewer nodes than it has bytes, so this budget suffices
+        // for any number of such patterns.
         let visits_max = SUBJECTS_SLICE as usize + filter.bytes();
         let mut visits = visits_max;
         let are_all = search::matching(&self.subjects, filter, &mut visits, found);
@@ -119,6 +122,8 @@ impl Messages {
                 if passed > 0 {
                     self.subjects.name(id, &mut name);
                     let each = VISIT + name.len() / price::SUBJECT_BYTES;
+                    // Charge the comparisons with the earlier patterns, converted from work steps
+                    // to node visits.
                     *visits = visits.saturating_sub(passed * each / VISIT);
                 }
                 let mut earlier = filter.patterns().take(passed);

@@ -8,14 +8,15 @@
 //! | `cold.rs`, `cold_segments.rs` | avoid those counts in old segments with many subjects |
 //! | `finding.rs`, `search.rs`, `filter.rs` | search by filter and by time |
 //! | `listing.rs` | lists the subjects that match a filter |
-//! | `sieve.rs` | applies a filter while reading a range |
+//! | `matcher.rs` | applies a filter while reading a range |
 //! | `prefetch.rs` | prefetches the index of some subjects into the CPU cache |
-//! | `wanted.rs` | tracks the entries that a search is waiting for |
+//! | `index_requests.rs` | tracks the entries that a search is waiting for |
 //! | `removing.rs` | removes one message, a segment's messages, or all |
 //! | `saving.rs` | saves the entries to a checkpoint, and restores them |
 //! | `walking.rs` | finds the messages in a file's bytes |
 //! | `invariants.rs` | asserts the invariants |
 //!
+//! An *entry* is the index record of one message, and a *record* is the message's stored bytes.
 //! Invariants:
 //!
 //! - Segments are ordered by sequence, and do not overlap. The last one is open for new messages.
@@ -96,8 +97,8 @@ impl Messages {
         self.count
     }
 
-    /// The meter reading at which a slice that starts now ends. A single search takes at most one
-    /// slice, so a loop over searches must stop at this mark.
+    /// The meter reading at which a slice (a bounded amount of work) that starts now ends. A single
+    /// search takes at most one slice, so a loop over searches must stop at this limit.
     pub fn slice(&self) -> Mark {
         self.meter.after(price::SLICE)
     }
@@ -195,8 +196,8 @@ impl Messages {
             .or_else(|| segment.newest_time())
     }
 
-    /// The approximate memory of the entries and subjects. `in_files` covers the entries that
-    /// summaries stand in for.
+    /// The approximate memory of the entries and subjects. `evictable` gives the totals for the
+    /// entries that are in index files, and need not stay in memory.
     #[inline]
     pub(crate) fn index_bytes(&self, in_files: InFiles) -> u64 {
         let each = size_of::<Entry>() + size_of::<Sequence>();

@@ -14,7 +14,7 @@ use crate::Sequence;
 use std::hint::black_box;
 use trunkline_base::budget::price;
 
-/// With fewer subjects, the index stays in the CPU cache anyway.
+/// Minimum number of subjects for prefetching. With fewer, the index stays in the CPU cache anyway.
 const SUBJECTS_MIN: usize = 1024;
 
 const CACHE_LINE_BYTES: usize = 64;
@@ -56,7 +56,8 @@ impl Messages {
         }
     }
 
-    /// Collects the first names, padded with empty ones. `None` if a prefetch would gain nothing.
+    /// Collects up to one group of names, padded with empty names. `None` if a prefetch would gain
+    /// nothing.
     fn group_of<'a>(
         &self,
         names: impl Iterator<Item = &'a [u8]>,
@@ -71,6 +72,7 @@ impl Messages {
             count += 1;
         }
         self.meter.count(count * price::NODE);
+        // With one or two keys, there are too few cache misses to overlap.
         (count > 2).then_some(group)
     }
 

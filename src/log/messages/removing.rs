@@ -33,7 +33,7 @@ pub struct Dropped {
 }
 
 impl Dropped {
-    /// Frees a part. Returns `true` when nothing is left.
+    /// Frees a bounded part of the data. Returns `true` when nothing is left.
     pub fn free_some(&mut self) -> bool {
         let segment = self.segments.as_mut().and_then(|all| all.pop_front());
         self.subjects.free_some() && segment.is_none()
@@ -67,8 +67,9 @@ impl Messages {
         })
     }
 
-    /// Whether any number of a segment's messages can be removed without a read. In a cold segment,
-    /// a subject may need to find its last message in an earlier segment.
+    /// Whether any number of a segment's messages can be removed without a read. In a cold segment
+    /// (one without per-subject counts in memory), a removal may have to search earlier segments
+    /// for the subject's new last message.
     pub(crate) fn can_remove_many(&self, index: usize) -> bool {
         let segment = &self.segments[index];
         !segment.is_cold() || !segment.is_evicted() && self.segments.oldest() == Some(index)
@@ -132,7 +133,7 @@ impl Messages {
     }
 
     /// Removes all messages of a closed segment from the index. Returns `false` if it has too many
-    /// subjects, or they are only on disk.
+    /// subjects, or if a disk read is needed first.
     pub(crate) fn clear_segment(&mut self, index: usize, mut each: impl FnMut(&[u8], u64)) -> bool {
         let storage = self.storage();
         let end = self.segments[index + 1].base;
@@ -183,8 +184,8 @@ impl Messages {
         }
     }
 
-    /// Finds a subject's new first message after `gone`, or its new last one before it. The subject
-    /// must have no cold messages.
+    /// Finds and sets a subject's new first message (after `removed`) or its new last message
+    /// (before `removed`), depending on `end`. The subject must have no cold messages.
     fn find_end(&mut self, id: SubjectId, end: SubjectEnd, gone: Sequence) {
         let mut visits = 0;
         let index = self.segments.nearest(gone);

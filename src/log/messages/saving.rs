@@ -8,8 +8,11 @@
 //!     3 | the summary of a cold segment, whose subjects are in its index file
 //! ```
 //!
-//! The names of cold subjects are stored in separate parts, ordered by number. Each is
-//! length-prefixed, and a free number has an empty name.
+//! The first 0 is an empty name, which ends the list of names. `entry.rs` describes the remaining
+//! fields of an entry. A cold segment lists its subjects only in its index file, by persistent
+//! subject number (see `cold.rs`). The names of those subjects are stored in separate parts of the
+//! checkpoint, ordered by that number. Each is length-prefixed, and a free number has an empty
+//! name.
 //!
 //! Lengths and distances are varints. All segments of a checkpoint share one subject numbering, in
 //! order of first appearance. The checkpoint provides the checksum.
@@ -32,7 +35,8 @@ const COLD: u8 = 3;
 /// The subjects that earlier segments of a checkpoint have named.
 ///
 /// The log may change between writing two segments, as long as those segments get no new messages.
-/// A subject id is then never reused among them.
+/// If a subject id is freed and reused in between, the new subject has no messages in those
+/// segments, so the mapping stays valid.
 #[derive(Debug, Default)]
 pub(crate) struct NamesWritten {
     /// Maps the log's subject ids to the checkpoint's.
@@ -157,6 +161,8 @@ impl Messages {
         let segment = self.segments.back_mut()?;
         names.read(&mut rest, &mut self.subjects)?;
         match *rest.split_off_first()? {
+            // `true` marks the segment as cold. Its summary lists no subjects, so the callback is
+            // never called.
             COLD => segment.restore_summary(rest, true, |_, _| None)?,
             SUMMARY => segment.restore_summary(rest, false, |saved, state| {
                 self.next = self.next.max(state.last + 1);
@@ -205,7 +211,8 @@ impl Messages {
         Some(())
     }
 
-    /// Adds the last segment's messages to their subjects' counts, given all of its postings.
+    /// Adds the last segment's messages to their subjects' counts, given the bytes of all its
+    /// postings (the per-subject message lists in its index file).
     pub(crate) fn restore_postings(&mut self, bytes: &[u8]) -> Option<()> {
         for (number, own) in self.segments.back()?.tally_postings(bytes)? {
             let known = self.cold.numbered(number).map(|it| it.id);
@@ -215,6 +222,7 @@ impl Messages {
                     .subjects
                     .number(Subject::new(self.cold.saved(number)?)?),
             };
+            // Fail if the messages contradict the subject's state so far.
             self.subjects.add_many(id, own).then_some(())?;
             let first = self.subjects.state(id)?.first;
             match (known, self.cold.get(id)) {

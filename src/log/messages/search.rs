@@ -7,10 +7,10 @@ use crate::Sequence;
 use trunkline_base::budget::{Meter, price};
 
 /// A count in progress of the messages from some sequence on. `Messages::count` advances it in
-/// slices.
+/// slices, which are bounded amounts of work.
 ///
 /// Messages appended meanwhile are counted too. For messages removed meanwhile, the caller must
-/// call [`Count::removed`].
+/// call [`CountCursor::record_removal`].
 #[derive(Debug)]
 pub struct Count {
     pub(crate) from: Sequence,
@@ -36,7 +36,7 @@ pub struct MatchCache {
 const VERDICTS_MAX: usize = 1 << 18;
 
 impl MatchCache {
-    /// `end` is the sequence of the log's next message.
+    /// Creates an empty cache. `end` is the sequence of the log's next message.
     pub fn before(end: Sequence) -> Box<MatchCache> {
         let bits = Vec::new();
         Box::new(MatchCache { end, bits })
@@ -116,23 +116,26 @@ pub(crate) struct Matches<'a> {
 
 const KNOWN: usize = 16;
 
-/// After comparing this many names, a search visits up to as many trie nodes to find all matching
-/// subjects.
+/// After comparing this many names, a search tries to find all matching subjects in the trie,
+/// visiting at most this many nodes.
 const NAMES_BEFORE_TRIE: usize = 256;
 
+/// Maximum number of matching subjects for which postings (the on-disk message lists per subject)
+/// are read instead of all entries.
 const NARROW_MAX: usize = 32;
 
-/// The cost of looking up a subject in a summary, relative to scanning one row.
+/// The cost of looking up a subject in a segment's summary, relative to scanning one of its
+/// per-subject rows.
 const LOOK_UP_WORK: usize = 16;
 
-/// Number of messages that a search visits per budget step.
+/// Number of message visits that count as one step on the meter.
 pub(crate) const VISITS_PER_STEP: usize = 4;
 
 /// The cost of comparing a name with one pattern, on top of the name's length. A cached result
 /// costs 1.
 pub(super) const NAME_WORK: usize = 16;
 
-/// The work of one slice.
+/// The work of one slice, in message visits.
 pub(super) const SLICE_WORK: usize = price::SLICE * VISITS_PER_STEP;
 
 impl<'a> Matches<'a> {

@@ -85,7 +85,8 @@ impl Segments {
         self[index].file.as_mut()
     }
 
-    /// The segment before `index`, as recorded in the header of the segment at `index`.
+    /// Describes the segment before `index`, in the form in which the header of the segment at
+    /// `index` records it.
     pub(crate) fn previous_of(&self, index: usize) -> Option<Previous> {
         let own = self.get(index).and_then(|segment| segment.file.as_ref());
         if let Some(missing) = own.and_then(|file| file.missing_previous) {
@@ -99,7 +100,8 @@ impl Segments {
         })
     }
 
-    /// Records that the last segment holds the removal records for messages of earlier ones.
+    /// Marks each earlier segment that overlaps `removed` as having removal records in the last
+    /// segment's file.
     pub(crate) fn note_removed(&mut self, removed: &[RangeInclusive<Sequence>]) {
         let last = self.len() - 1;
         let number = self[last].number();

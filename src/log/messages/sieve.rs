@@ -1,7 +1,7 @@
 //! Applies a filter to the messages of a range that is being read. *Hot path.*
 //!
-//! Unlike a search, the caller has the records at hand. The sieve therefore compares the subject in
-//! the record, and rarely has to reassemble one from the trie.
+//! Unlike in a search of the index, the caller has the records in memory. The matcher therefore
+//! compares the subject in the record, and rarely has to reassemble one from the trie.
 
 use super::Messages;
 use super::filter::Filter;
@@ -29,16 +29,18 @@ pub(crate) struct Sieve<'a> {
 
 const KNOWN: usize = 16;
 
-/// Number of consecutive mismatches after which a search is cheaper, because it asks the trie for
-/// the few matches.
+/// Number of consecutive mismatches after which an index search is cheaper than reading on, because
+/// it finds the few matching subjects in the trie.
 const MISMATCHES_MAX: usize = 512;
 
 impl<'a> Sieve<'a> {
-    /// Creates a sieve, and returns the range of sequences outside which no message matches.
+    /// Creates a matcher, and returns the range of sequences outside which no message matches.
     pub(crate) fn new(
         messages: &'a Messages,
         filter: &'a Filter,
     ) -> (Sieve<'a>, RangeInclusive<Sequence>) {
+        // The three cases: the filter is not a literal, the literal subject has no messages, or it
+        // has some.
         let (literal, span) = match filter.literal().map(|name| messages.subject(name)) {
             None => (None, 0..=Sequence::MAX),
             Some(None) => (Some(SubjectId::NONE), 0..=0),
@@ -58,14 +60,15 @@ impl<'a> Sieve<'a> {
         (sieve, span)
     }
 
-    /// Whether the sieve has used up a slice, or should leave the next match to a search.
+    /// Whether the matcher has used up its work budget, or the caller should find the next match
+    /// with an index search.
     #[inline]
     pub(crate) fn is_over(&self) -> bool {
         self.work > SLICE_WORK || self.in_vain >= MISMATCHES_MAX
     }
 
-    /// Whether a message's subject matches. `in_record` returns the subject's name, if it is at
-    /// hand.
+    /// Whether a message's subject matches. `subject_in_record` returns the subject's name, if the
+    /// record is in memory.
     #[inline]
     pub(crate) fn includes(
         &mut self,

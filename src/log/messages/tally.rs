@@ -4,7 +4,8 @@
 use crate::messages::segment::Entry;
 use crate::{Sequence, SubjectId, SubjectState};
 
-/// Subjects with ids below this are counted in a table. The rest are sorted.
+/// Subjects with ids below this are counted in a table. The messages of the other subjects are
+/// collected, and counted after sorting.
 const TABLE_SUBJECTS: u32 = 16_384;
 
 /// Tallies `messages`, which must be in ascending order. The result is sorted by subject.

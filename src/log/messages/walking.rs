@@ -1,5 +1,6 @@
-//! Reads all of a log's messages from its segments, bypassing the cache and file operations,
-//! because the log may be in a store that must not change. *In commands that move a store.*
+//! Reads all of a log's messages from segment bytes that the caller supplies. This bypasses the
+//! cache and the log's file operations, because the log may be in a store that must not change. *In
+//! commands that move a store.*
 
 use super::Messages;
 use crate::format::changes::Change;
@@ -17,7 +18,7 @@ impl Messages {
             .collect()
     }
 
-    /// The intact, live messages in `bytes`, the content of one of those files.
+    /// The intact, live messages in `bytes`, which is the content of the segment `file`.
     pub fn messages_in_file<'a>(
         &'a self,
         file: FileNumber,

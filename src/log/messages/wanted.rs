@@ -1,9 +1,10 @@
-//! The entries that readers are waiting for, because they are only in an index file. *Hot path.*
+//! Tracks the index entries that readers are waiting for, because those entries are only in an
+//! index file. *Hot path.*
 //!
-//! A search cannot submit a read. It records here what it lacks, and stops. The log's `Files`
-//! submit the reads, and remove each request when it completes.
+//! A search cannot submit a read. It records here which part of the index it needs, and stops. The
+//! log's `Files` submit the reads, and remove each request when it completes.
 //!
-//! Invariant: a memory log never wants anything, since its segments are never evicted.
+//! Invariant: a memory log never requests anything, since its segments are never evicted.
 
 use super::Messages;
 use super::segment::{Entry, Missing, Segment};
@@ -53,9 +54,10 @@ impl Wanted {
 }
 
 impl Messages {
-    /// Returns `true` if a message's entry is in memory with everything that its removal needs, or
-    /// if there is no such message. Otherwise requests the read. An entry stays loaded until the
-    /// log next emits file operations, receives results or evicts from its cache.
+    /// Returns `true` if a message's entry is in memory together with everything else that its
+    /// removal needs. Also returns `true` if there is no such message. Otherwise requests the read.
+    /// An entry stays loaded until the log next emits file operations, receives results or evicts
+    /// from its cache.
     #[inline]
     pub fn is_indexed(&self, sequence: Sequence) -> bool {
         let index = self.segments.index_of(sequence);
@@ -68,12 +70,15 @@ impl Messages {
         }
     }
 
+    /// Requests the index blocks that removing `sequence` from a cold segment needs. A cold segment
+    /// has no per-subject data in memory.
     fn await_cold_entry(&self, segment: &Segment, sequence: Sequence) -> Result<(), Waiting> {
         if !segment.contains(sequence) {
             return Ok(());
         }
         let entry = self.await_entry(segment, sequence)?;
-        // The summary holds the first message's time, so the next entry is needed too.
+        // The segment's summary holds its first message's time, so removing that message needs the
+        // next entry too.
         if segment.first_from(0) == Some(sequence)
             && let Some(next) = segment.first_from(sequence + 1)
         {
@@ -130,8 +135,9 @@ impl Messages {
         !segment.is_evicted()
     }
 
-    /// Prefetches the next segment's entries when `removed` more messages leave this one nearly
-    /// empty. Limits, expiry and work queues will continue there.
+    /// Prefetches the next segment's entries if the removal of `removed` messages has just taken
+    /// this segment to `PREFETCH_THRESHOLD` or below. Limits, expiry and work queues will continue
+    /// there.
     #[inline]
     pub(super) fn fetch_ahead(&self, index: usize, removed: usize) {
         let alive = self.segments[index].alive();

@@ -1,4 +1,5 @@
-//! Collects the holes found while opening a log, so that a replica can repair them. *Control path.*
+//! Collects the holes (damaged byte ranges in segments) found while opening a log, so that a
+//! replica can repair them. *Control path.*
 
 use crate::Sequence;
 use crate::files::holes::{Hole, HoleContent, ShortSegment};
@@ -16,13 +17,13 @@ pub(crate) struct FoundHoles {
     /// Number of holes whose sequences are known. The rest come after the last intact message or
     /// commit.
     closed: usize,
-    /// Files that are missing, or shorter than another file says.
+    /// Files that are missing, or shorter than the length that another file records for them.
     short: Vec<ShortSegment>,
 }
 
 impl FoundHoles {
-    /// Compares a segment's former length, as recorded in another file, with its current length
-    /// `bytes`.
+    /// Compares a segment's former length, as recorded in another file, with its current length,
+    /// which is `None` if the file is missing.
     pub(crate) fn note_length(&mut self, former: Previous, bytes: Option<u64>) {
         let is_known = self.short.iter().any(|it| it.file == former.number);
         if !is_known && bytes.is_none_or(|it| it < former.length.into()) {
@@ -59,7 +60,7 @@ impl FoundHoles {
         }
     }
 
-    /// Assigns `sequences` to the open hole, once an intact record shows which messages are
+    /// Assigns `sequences` to the unresolved hole, once an intact record shows which messages are
     /// missing.
     pub(crate) fn close(&mut self, sequences: Range<Sequence>) {
         match &mut self.all[self.closed..] {
@@ -70,7 +71,8 @@ impl FoundHoles {
         self.closed = self.all.len();
     }
 
-    /// Returns the holes, except those in `erasures`, which are explained by a torn erasure.
+    /// Returns the holes, except those at the locations in `erasures`, where a crash interrupted
+    /// the overwriting of a deleted message.
     pub(crate) fn finish(
         self,
         report: &Report,
@@ -84,7 +86,8 @@ impl FoundHoles {
         let holes = holes.map(|(mut hole, casualty)| {
             let is_harmless = match casualty {
                 DamagedKind::Messages => true,
-                // A later value may have replaced the record.
+                // The damage is harmless if no state is suspect, because a later value has then
+                // replaced the damaged record.
                 DamagedKind::State => report.doubts.is_empty(),
                 DamagedKind::Unknown => false,
             };

@@ -4,13 +4,13 @@
 //! |---|---|
 //! | `opening` | drives the phases of opening, and emits the file operations |
 //! | `opening/planning.rs` | decides which files are segments |
-//! | `opening/resuming.rs` | restores the log from its checkpoint |
+//! | `opening/restoring.rs` | restores the log from its checkpoint |
 //! | `opening/replaying.rs` | replays the records of the segments |
 //! | `opening/indexing.rs` | reads and writes index files along the way |
 //! | `opening/finishing.rs` | reports what was lost |
 //! | `suspect_states.rs` | finds the states that may have lost a record to damage |
 //! | `torn_erasures.rs` | distinguishes an erasure torn by a power cut from damage |
-//! | `salvage.rs` | finds the intact records in files that opening gave up on |
+//! | `salvage.rs` | finds intact records in files that could not be opened |
 
 mod holes;
 pub(crate) mod opening;

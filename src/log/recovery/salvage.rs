@@ -1,9 +1,10 @@
-//! Finds the intact records in files that opening gave up on, because no header records their salt.
-//! *In `trunkline store repair`.*
+//! Finds the intact records in files that could not be opened, because no header records their salt
+//! (the seed of their checksums). *In `trunkline store repair`.*
 //!
 //! Any bytes are valid under some salt, but two consecutive records are valid under the same one
 //! only if it is the real salt. The search uses the last such pair that ends in a commit record. A
-//! payload may look like records, but a real commit record always follows it.
+//! payload may contain bytes that look like such a pair, but a real commit record always follows
+//! the payload, and is found first.
 
 use crate::format::changes::Change;
 use crate::format::ranges::{self, Ranges};
@@ -131,7 +132,8 @@ fn salt_in(file: &[u8]) -> Option<Salt> {
             return None;
         };
         let salt = record::salt_of(commit, length(at))?;
-        // The preceding record is one whose length makes it end here.
+        // Find the preceding record: one whose length makes it end exactly where the commit record
+        // starts.
         let mut starts = (0..at).rev().take_while(|_| {
             work = work.saturating_sub(1);
             work > 0

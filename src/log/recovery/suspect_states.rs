@@ -1,4 +1,5 @@
-//! Determines which states may have lost a record to damage. *Control path.*
+//! Determines which states (named values in the log) may have lost a record to damage. *Control
+//! path.*
 //!
 //! Damaged bytes often still show what kind of record they were. A message or commit affects no
 //! state. A state record with a recognisable name affects that state. Anything else is a *gap*,
@@ -20,7 +21,7 @@ pub(crate) struct SuspectStates {
     places: BTreeMap<Box<[u8]>, Vec<FileOffset>>,
     /// The states with a damaged record, and that record's file.
     hit: BTreeMap<Box<[u8]>, FileNumber>,
-    /// The last change of each state that has no value.
+    /// For each state whose changes were found without a value, the location of its last change.
     orphans: BTreeMap<Box<[u8]>, FileOffset>,
     pub(crate) gaps: Vec<FileOffset>,
 }
@@ -102,7 +103,7 @@ impl SuspectStates {
         casualty
     }
 
-    /// The states that have lost a record, each with a file that shows it.
+    /// The states that have lost a record, each with the file that holds the evidence.
     pub(crate) fn lost(&self) -> impl Iterator<Item = (&[u8], FileNumber)> {
         // Without a preceding gap, orphaned changes just belong to a removed state.
         let first_gap = self.gaps.iter().min().copied();

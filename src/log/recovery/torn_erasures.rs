@@ -1,7 +1,8 @@
 //! Distinguishes an erasure torn by a power cut from real damage. *Control path.*
 //!
-//! An erasure overwrites a record with another of the same length. If only some sectors reach the
-//! disk, the record has a wrong checksum, and still contains part of the message.
+//! An erasure overwrites a deleted message's record with an empty record of the same length. If
+//! only some sectors reach the disk, the record has a wrong checksum, and still contains part of
+//! the message.
 //!
 //! Invariant: bytes count as a torn erasure only if they are whole message records, a later batch
 //! requests the erasure of one of them, and all of them are removed.
@@ -12,7 +13,7 @@ use crate::format::record::{self, length};
 use crate::report::{FileOffset, Report};
 use std::ops::{Range, RangeInclusive};
 
-/// The damaged message records that opening has passed, in sequence order.
+/// The damaged message records found so far while opening the log, in sequence order.
 #[derive(Debug, Default)]
 pub(crate) struct TornErasures(Vec<Candidate>);
 
@@ -20,8 +21,8 @@ pub(crate) struct TornErasures(Vec<Candidate>);
 struct Candidate {
     file: FileNumber,
     bytes: Range<u32>,
-    /// The sequences between those of the surrounding intact records. The end is initially
-    /// [`OPEN`].
+    /// The sequences between those of the surrounding intact records. The end is [`OPEN_END`] until
+    /// the next intact record is found.
     sequences: Range<Sequence>,
     is_ordered: bool,
 }

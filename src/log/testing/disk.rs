@@ -1,4 +1,4 @@
-//! A simulated disk that keeps only what it must.
+//! A simulated disk that guarantees only as much durability as a real one.
 //!
 //! Depending on the seed, operations complete in any order that their links allow, or fail. A crash
 //! keeps, loses or tears each unsynced sector, and unsynced names may vanish or reappear. The
@@ -16,7 +16,7 @@ const SECTOR: usize = 512;
 const HEAD: usize = 64;
 const SALT: usize = 20;
 
-/// Replaces an operation that must fail.
+/// A read beyond the end of any file. It replaces an operation that must fail.
 const FAILS: Work = Work::Read {
     offset: u32::MAX,
     bytes: 0,
@@ -45,8 +45,8 @@ struct SimFile {
     dirty: BTreeSet<usize>,
     is_there: bool,
     is_there_after_crash: bool,
-    /// This file's former number, and the file that it was renamed over. A crash may undo the
-    /// rename.
+    /// Set after a rename that is not yet durable: this file's former number, and the file that it
+    /// replaced. A crash may undo the rename.
     replaces: Option<(FileNumber, Box<SimFile>)>,
 }
 
@@ -376,6 +376,7 @@ impl Disk {
                     0 | 1 => {}
                     2 => file.keep(sector),
                     _ => {
+                        // Tear the sector: only its first part gets the new content.
                         let old = file.durable.clone();
                         file.keep(sector);
                         let start = sector * SECTOR;
@@ -463,8 +464,8 @@ impl Disk {
         file.durable.clone_from(&file.content);
     }
 
-    /// Overwrites part of a record or file header, and fixes up the checksums. `record` counts the
-    /// headers and records of all files, and wraps around.
+    /// Overwrites part of a record or file header, and fixes up the checksums. `record` is an index
+    /// into the headers and records of all files, modulo their number.
     pub fn forge(&mut self, record: usize, at: usize, bytes: &[u8]) {
         let files = self.files.iter().filter(|(_, file)| file.used() > HEAD);
         let places = files.flat_map(|(number, file)| {

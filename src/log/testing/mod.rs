@@ -1,8 +1,8 @@
 //! A simulated disk and a model of the log, for the tests of this crate and its dependents. The
 //! broker does not use them.
 //!
-//! They are always compiled. Behind a feature, they would make cargo build every dependent crate
-//! twice, with and without it.
+//! They are always compiled. If they were behind a Cargo feature, every dependent crate would be
+//! built twice: with and without that feature.
 
 pub(crate) mod disk;
 pub mod model;

@@ -145,7 +145,8 @@ impl Model {
             assert_eq!(SubjectState { first, ..found }, state);
             assert_eq!(log.subject_of(state.first), Some(id));
         }
-        // After the disk has lied about an fsync, old messages may follow newer ones.
+        // After a faked fsync, timestamps may be out of order, and a search by time is then
+        // undefined.
         if !self.messages.is_sorted_by_key(|message| message.time) {
             return;
         }

@@ -5,7 +5,8 @@ use crate::{Log, Removal};
 use std::rc::Rc;
 use trunkline_base::rng::Rng;
 
-/// Applies one random operation to both the log and the model.
+/// Applies one random operation to both the log and the model. A higher `removal_weight` (up to 11)
+/// makes removals more likely. `bytes` is the largest payload size.
 pub(crate) fn change(
     log: &mut Log,
     model: &mut Model,

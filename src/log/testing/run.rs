@@ -15,7 +15,7 @@ pub struct Run {
     pub disk: Disk,
     pub rng: Rng,
     pub model: Model,
-    /// The model after each change that could be the last to survive a crash.
+    /// The model after each change. It only keeps the states that a crash could still leave behind.
     pub history: VecDeque<(Position, Model)>,
     pub report: Report,
     /// How messages are removed.
@@ -185,8 +185,8 @@ impl Run {
         self.log.cache().set_room(u64::MAX);
     }
 
-    /// Chooses which writes are acknowledged early. Like the write-ahead log, it declines some,
-    /// including each segment's first.
+    /// Chooses which writes are acknowledged early. Like the real write-ahead log, it declines some
+    /// writes, including each segment's first.
     fn choose_early_writes(&mut self, orders: &[FileOp]) {
         let batch = || orders.iter().filter(|order| order.is_append);
         let Some(write) = batch().find(|order| matches!(order.work, Work::Write { .. })) else {
@@ -218,6 +218,8 @@ impl Run {
         }
     }
 
+    /// Writes a commit batch. `batches` keeps the last sequence of each of the three most recent
+    /// batches.
     pub fn write_batch(&mut self, batches: &mut [Sequence; 3]) {
         if self.log.durable() < self.log.end() {
             *batches = [batches[1], batches[2], self.log.state().last];
@@ -428,7 +430,7 @@ impl Run {
         model
     }
 
-    /// Randomly cuts the power, kills the process, or ends only the log and lets its operations
+    /// Randomly cuts the power, kills the process, or drops the log but lets its pending operations
     /// complete.
     pub fn interrupt(&mut self) {
         match self.rng.below(4) {
@@ -458,6 +460,7 @@ impl Run {
     }
 }
 
+/// Writes a dummy owner state for checkpoints: two parts of one byte each.
 pub fn write_memo(place: &mut MemoCursor, out: &mut Vec<u8>) {
     if place.section < 2 {
         out.push(place.section);

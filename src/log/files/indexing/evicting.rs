@@ -1,4 +1,5 @@
-//! Evicts the unused entries of segments that have an index file. *Control path.*
+//! Evicts the unused entries (per-message index records) of segments that have an index file. A
+//! small summary stays in memory in their place. *Control path.*
 
 use super::{Indexer, Pinned};
 use crate::files::orders::Purpose;
@@ -36,7 +37,7 @@ impl Indexer<'_> {
         }
     }
 
-    /// Runs a small sweep over the segments just before `file`.
+    /// Ages the segments just before `file`: used ones become unused, and unused ones are evicted.
     pub(super) fn age_before(&mut self, file: FileNumber) {
         let end = self
             .messages

@@ -1,5 +1,5 @@
-//! Reloads the entries of evicted segments, from the index file or else from the segment itself.
-//! *Control path.*
+//! Reloads the entries (per-message index records) of evicted segments, from the index file or else
+//! from the segment itself. *Control path.*
 
 use super::{Indexer, Indexing};
 use crate::format::file_op::{FileNumber, FileResult, Work};
@@ -17,6 +17,7 @@ impl Indexer<'_> {
             .iter()
             .filter(|((_, part), is_out)| *part == Part::Whole && **is_out);
         let mut whole_reads = are_whole.count();
+        // A request is kept while it is in flight or waiting, and dropped if it is obsolete.
         wanted.retain(|(number, part), is_out| {
             if *is_out {
                 return true;
@@ -57,6 +58,8 @@ impl Indexer<'_> {
         });
     }
 
+    /// Handles a completed read of an index file. `stamp` identifies the version of the file that
+    /// was read.
     pub(super) fn finish_read(
         &mut self,
         file: FileNumber,
@@ -93,11 +96,14 @@ impl Indexer<'_> {
                 }
                 return;
             }
+            // The index file is unreadable. Forget it, so that the next request rebuilds the
+            // entries from the segment.
             segment.index_file = None;
         }
         self.messages.wanted.add(file, Part::Whole);
     }
 
+    /// Handles one read of a segment whose entries are being rebuilt, and requests the next.
     pub(super) fn finish_rebuild_read(&mut self, file: FileNumber, read: &FileResult) {
         let index = &mut *self.index;
         self.messages

@@ -1,15 +1,16 @@
 //! Tracks which of a log's entries are in memory, and which are being loaded. *Hot path.*
 //!
-//! A closed segment gets an index file. Its entries then become part of the cache, and a summary
-//! stands in for them while they are evicted. Reading a message needs one block of the file.
-//! Searching the segment, removing a message and compacting need all of it. In a cold segment,
-//! removals and searches for a few subjects also need only single blocks.
+//! An *entry* is the in-memory index record of one message. A closed segment gets an index file.
+//! Its entries then become part of the cache, and a summary stands in for them while they are
+//! evicted. Reading a message needs one block of the file. Searching the segment, removing a
+//! message and compacting need the whole file. In a cold segment, whose summary has no rows
+//! (per-subject counts), removals and searches for a few subjects also need only single blocks.
 //!
 //! Invariants:
 //!
 //! - Nothing depends on an index file, so it is never fsynced. If it is missing, damaged or stale,
 //!   the entries are rebuilt from the segment.
-//! - Loaded entries stay until they are used, or until a sweep for [`Shortage::None`].
+//! - Loaded entries stay until they are used, or until a sweep for [`EvictionReason::Periodic`].
 //! - Entries stay while their segment is being read or compacted.
 
 mod evicting;
@@ -41,13 +42,13 @@ pub enum Pinned {
     /// The entries of the oldest messages, because a limit removes one with each publish.
     Oldest,
     /// Like `Oldest`, for a per-subject limit. A subject's oldest message may be in any segment, so
-    /// all segments are cold.
+    /// all segments are made cold.
     OldestOfSubjects,
     /// The entries of segments that have lost a message. For a log with one or two messages per
-    /// subject, which removes them in any order.
+    /// subject, whose removals follow no order.
     Changed,
-    /// All entries, for a log with a few more messages per subject, whose subjects keep their
-    /// message lists. Every log starts this way.
+    /// All entries. For a log with a per-subject limit slightly above two, where each subject keeps
+    /// a list of its messages. Every log starts this way.
     #[default]
     All,
 }
@@ -55,6 +56,7 @@ pub enum Pinned {
 #[derive(Debug, Default)]
 pub(crate) struct IndexFiles {
     pub(super) pinned: Pinned,
+    /// For tests: index every segment, and evict entries as early as possible.
     pub(crate) is_eager: bool,
     /// For tests: two in three segments become cold, regardless of their subjects.
     pub(crate) is_often_cold: bool,
@@ -63,8 +65,8 @@ pub(crate) struct IndexFiles {
     unwritten: BTreeSet<FileNumber>,
     /// The segment whose index file is being written.
     pub(crate) writing: Option<FileNumber>,
-    /// Number of consecutive failed writes. `rests` is the number of `Log::retry` calls before the
-    /// next attempt.
+    /// Number of consecutive failed index writes. `backoff_ticks` is the number of `Log::retry`
+    /// calls before the next attempt.
     failures: u32,
     rests: u32,
     /// Whether some segment may still have per-subject rows although it should be cold.
@@ -83,7 +85,7 @@ pub(crate) struct IndexFiles {
 pub(crate) enum Indexing {
     /// Holds the length of the segment that the index describes.
     Write(IndexFile, u32),
-    /// Holds the index file's stamp.
+    /// A read of part of an index file. Holds the stamp that identifies the file's version.
     Read(Part, u32),
     Rebuild,
     Unfold,

@@ -1,5 +1,5 @@
-//! Rebuilds an evicted segment's entries from the segment file, when its index file is unusable.
-//! *Control path.*
+//! Rebuilds an evicted segment's entries (per-message index records) from the segment file, when
+//! its index file is unusable. *Control path.*
 //!
 //! Invariant: a failed read proves nothing about a message, and is retried. A message counts as
 //! damaged only if the bytes were read and its record is not among them.
@@ -74,7 +74,7 @@ impl Rebuild {
         mut each: impl FnMut(Record<'_>, (u32, u32)),
     ) -> bool {
         let salt = segment.file.as_ref().expect("it has a file").salt;
-        // Damage may have truncated the file.
+        // A short read means that damage has truncated the file, so the scan ends there.
         let end = if length(rest.len()) < self.wanted(segment) {
             self.offset + length(rest.len())
         } else {

@@ -1,5 +1,6 @@
-//! Scans a segment for state removals that are recorded only in its file (see `states.rs`). They
-//! are rewritten before the file is removed. *Control path.*
+//! Scans a segment for records that remove a state (a named value), and that are no longer tracked
+//! in memory (see `states.rs`). These records must be rewritten to a newer file before this file is
+//! removed. *Control path.*
 
 use super::rebuilding::Rebuild;
 use super::{IndexFiles, Indexer, Indexing};
@@ -14,7 +15,8 @@ pub(super) struct Unfolding {
 }
 
 impl IndexFiles {
-    /// Requests a scan of `file`. Only one file is scanned at a time, so the caller must retry.
+    /// Requests a scan of `file`. The request is ignored if another scan is running, so the caller
+    /// must repeat it.
     pub(crate) fn unfold_later(&mut self, file: FileNumber) {
         self.unfolding.get_or_insert_with(|| {
             Box::new(Unfolding {
@@ -59,6 +61,7 @@ impl Indexer<'_> {
         let segment = &self.messages.segments[index.expect("it stays while it is read")];
         let has_ended = own.reading.scan(bytes, segment, |record, _| {
             if let Record::RemoveState { name } = record {
+                // Track this removal by name again, so that it can be rewritten.
                 self.states.unfold(name, file);
             }
         });

@@ -6,16 +6,16 @@ use crate::messages::content::Usage;
 use crate::messages::segment::{BLOCK_ENTRIES, IndexFile, Segment};
 use crate::messages::wanted::Part;
 
-/// Minimum number of messages for an index file. The entries of fewer take little more memory than
-/// a summary.
+/// Minimum number of messages for an index file. With fewer, the in-memory entries take little more
+/// memory than the summary that would replace them.
 const MESSAGES_MIN: usize = 256;
 
 /// Maximum number of times that the backoff doubles on consecutive failures.
 const REST_DOUBLINGS_MAX: u32 = 8;
 
 impl Indexer<'_> {
-    /// Submits the next index write. Only one runs at a time, since each takes memory and part of a
-    /// turn.
+    /// Submits the next index write. Only one runs at a time, since each takes memory and CPU time
+    /// on the shard.
     pub(super) fn submit_index_write(&mut self) {
         let least = if self.index.is_eager { 1 } else { MESSAGES_MIN };
         while let Some(number) = self.index.unwritten.first().copied()
@@ -32,8 +32,8 @@ impl Indexer<'_> {
             };
             let segment = &self.messages.segments[index];
             let end = segment.content.end();
-            // A checkpoint lists the cold subjects first, so none may be added while it is being
-            // written.
+            // A checkpoint lists the cold subjects first, so no segment may become cold while a
+            // checkpoint is being written.
             if segment.file.as_ref().is_some_and(|file| file.durable < end)
                 || self.checkpoints.is_pending()
             {
@@ -44,6 +44,8 @@ impl Indexer<'_> {
                 continue;
             }
 
+            // Check with the log's subject count first. It is an upper bound, and avoids listing
+            // the segment's subjects.
             if !segment.is_cold() && self.should_be_cold(segment, self.messages.subjects.len()) {
                 let subjects = segment.subjects();
                 if self.should_be_cold(segment, subjects.len()) {
@@ -66,9 +68,12 @@ impl Indexer<'_> {
         }
     }
 
+    /// Whether a segment with `rows` subjects should be cold, that is, keep no per-subject rows in
+    /// memory.
     fn should_be_cold(&self, segment: &Segment, rows: usize) -> bool {
         match self.index.pinned {
             Pinned::Changed | Pinned::All => false,
+            // For tests: two in three segments.
             _ if self.index.is_often_cold => !segment.number().0.is_multiple_of(3),
             Pinned::Nothing | Pinned::Oldest => self.messages.are_too_many_rows(rows),
             Pinned::OldestOfSubjects => true,
@@ -122,7 +127,8 @@ impl Indexer<'_> {
         segment.index_file = Some(written);
         self.index.cache(segment);
         self.index.recount(segment);
-        // The next start learns of the index file only from a checkpoint.
+        // The next start learns of the index file only from a checkpoint, so the next stop must
+        // write a new one.
         self.checkpoints.last = None;
         if segment.need.get() == Usage::Unused {
             self.evict(index);

@@ -1,7 +1,7 @@
 //! Finds the next or previous message with the same subject. *Hot path.*
 //!
-//! With few subjects, it is only a few entries away. If searches turn out to be long, the segment
-//! sorts its entries by subject once.
+//! With few subjects, that message is only a few index entries away. If searches turn out to be
+//! long, the segment sorts its entries by subject once.
 
 use super::{Entry, Segment};
 use crate::messages::subjects::SubjectEnd;
@@ -9,7 +9,8 @@ use crate::{Sequence, SubjectId};
 
 #[derive(Debug, Default)]
 pub(super) struct BySubject {
-    /// The subject and distance of each entry before `end`. Some may have been removed since.
+    /// The subject id and distance (sequence minus the segment's base) of each entry before `end`.
+    /// Some may have been removed since.
     sorted: Vec<(u32, u32)>,
     end: Sequence,
     /// Number of entries that long searches have visited since the last sort.
@@ -23,8 +24,9 @@ const SHORT_VISITS: usize = 512;
 const SORT_VISITS: usize = 16;
 
 impl Segment {
-    /// Finds a subject's first message after `gone`, or its last one before it. If the segment is
-    /// evicted, it must not be cold, and `gone` must lie outside it. Adds its work to `visits`.
+    /// Finds a subject's first message after `removed`, or its last one before it. If the segment's
+    /// entries are evicted, its summary must list subjects (it must not be cold), and `removed`
+    /// must lie outside the segment. Adds its work to `visits`.
     pub(crate) fn neighbour(
         &mut self,
         id: SubjectId,
@@ -80,6 +82,8 @@ impl Segment {
         }
     }
 
+    /// Records a long search, and sorts the entries once such searches have cost more than sorting
+    /// would.
     #[cold]
     fn note_long_search(&mut self, visited: usize) {
         let mut by_subject = self.by_subject.take().unwrap_or_default();

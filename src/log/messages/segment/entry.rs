@@ -16,8 +16,8 @@ use trunkline_base::codec::{Put, Take};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     pub(crate) time: u64,
-    /// The distance of the sequence from the segment's base. From [`FAR`] on, it indexes the
-    /// segment's far sequences.
+    /// The message's sequence minus the segment's base. A value of [`FAR_DISTANCE`] or more instead
+    /// refers to the segment's table of sequences that are too far from its base.
     pub(super) distance: u32,
     pub(crate) offset: u32,
     /// The record's length, combined with the flags [`HAS_HEADERS`] and [`LOST`].
@@ -28,8 +28,10 @@ pub(crate) struct Entry {
 
 pub(super) const REMOVED: u32 = u32::MAX;
 pub(super) const HAS_HEADERS: u32 = 1 << 31;
-/// A flag in `size` for an entry whose record a rebuild did not find. Its offset is meaningless.
+/// A flag in `size_and_flags` for an entry whose record a rebuild did not find. Its offset is
+/// meaningless.
 pub(super) const LOST: u32 = 1 << 30;
+/// Distances from this value on are not literal, but refer to the segment's table of far sequences.
 pub(super) const FAR: u32 = 1 << 31;
 
 impl Entry {
@@ -113,7 +115,7 @@ impl Entry {
 /// The index of the first entry whose distance is at least `wanted`.
 #[inline]
 pub(super) fn lower_bound(entries: &[Entry], wanted: u32) -> usize {
-    // Without gaps, the distance equals the index.
+    // Without gaps, the distance equals the index. With gaps, the index is smaller.
     let guess = wanted as usize;
     if entries.get(guess).is_some_and(|one| one.distance == wanted) {
         return guess;

@@ -1,4 +1,5 @@
-//! Evicts a closed segment's entries from memory, and reloads them. *Control path.*
+//! Evicts a closed segment's entries (per-message index records) from memory, and reloads them. A
+//! small summary of the sequences and subjects stays in memory. *Control path.*
 //!
 //! Invariant: entries are reloaded only if they agree with the summary, so a log's counts stay
 //! exact whatever happens to its files.
@@ -40,7 +41,8 @@ impl Segment {
         IndexFile::write(entries, file, self.is_cold.then_some(cold), block_entries)
     }
 
-    /// Marks the segment as cold. Its entries must be in memory, and it must have no index file.
+    /// Marks the segment as cold, so that its summary lists no subjects. Its entries must be in
+    /// memory, and it must have no index file.
     pub(crate) fn make_cold(&mut self) {
         assert!(!self.is_evicted && self.index_file.is_none());
         self.summary = None;
@@ -90,9 +92,9 @@ impl Segment {
         (size_of::<Segment>() + summary + blocks) as u64
     }
 
-    /// The index block to read for a message. `None` means that the whole index should be read,
-    /// either because the previous message is loaded and the reader appears sequential, or because
-    /// there is no index file.
+    /// The index block to read for a message. `None` means that the whole index should be read:
+    /// there is no index file, it has only one block, or the reader appears sequential because the
+    /// previous message's entry is loaded.
     pub(crate) fn block_for(&self, sequence: Sequence) -> Option<usize> {
         let file = self.index_file.as_ref()?;
         let before = self.entries[..self.lower_bound(sequence)].last();
@@ -243,8 +245,9 @@ impl Segment {
             == (self.alive, self.alive_bytes as usize, self.with_headers)
     }
 
-    /// Adds placeholder entries for the messages that `found` lacks. They share the leftover bytes
-    /// and subjects, so that removing them keeps all counts correct.
+    /// Adds placeholder entries for the messages that `found` lacks. The bytes and subjects that
+    /// `found` does not account for are divided among them, so that removing them keeps all counts
+    /// correct.
     fn complete(&self, found: &[Entry]) -> Option<Vec<Entry>> {
         let summary = self.evicted()?;
         let mut left: BTreeMap<SubjectId, SubjectState> = summary.subjects.iter().collect();

@@ -1,4 +1,5 @@
-//! The index file, which holds a closed segment's entries. *Control path.*
+//! The index file, which holds a closed segment's entries (per-message index records). For a cold
+//! segment, it also holds postings: the messages, sorted by subject. *Control path.*
 //!
 //! ```text
 //! magic and version [8] | blocks, each with up to 512 entries and a crc u32
@@ -6,9 +7,10 @@
 //! entry: distance from the previous sequence, as a varint | the rest: `entry.rs`
 //! ```
 //!
-//! The block offsets are kept in memory and in the checkpoint, as an [`IndexFile`]. Each checksum
-//! is seeded with a stamp of the whole file, the segment's salt and length, and the block's offset.
-//! A block from another segment, or from an earlier index of the same one, is therefore rejected.
+//! `entry.rs` describes the remaining fields of an entry. The block offsets are kept in memory and
+//! in the checkpoint, as an [`IndexFile`]. Each checksum is seeded with a stamp of the whole file,
+//! the segment's salt and length, and the block's offset. A block from another segment, or from an
+//! earlier index of the same one, is therefore rejected.
 
 use super::postings::{self, Posting};
 use super::{Entry, SegmentFile};
@@ -27,6 +29,7 @@ pub(crate) const BLOCK_ENTRIES: usize = 512;
 /// The metadata needed to read an index file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IndexFile {
+    /// A checksum of the whole file, which identifies this version of the index.
     pub(crate) stamp: u32,
     pub(super) blocks: Box<[Block]>,
     /// Empty unless the segment is cold.
@@ -42,7 +45,7 @@ pub(super) struct PostingBlock {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Block {
-    /// The distance of the block's first entry.
+    /// The distance (sequence minus the segment's base) of the block's first entry.
     pub(super) first: u32,
     /// The block's end offset in the file.
     pub(super) end: u32,

@@ -1,5 +1,5 @@
-//! One segment of a log: its entries in sequence order, and those of its records that are in
-//! memory. *Hot path.*
+//! One segment of a log: its entries (one index record per message) in sequence order, and those of
+//! its records that are in memory. *Hot path.*
 //!
 //! Invariants:
 //!
@@ -7,8 +7,10 @@
 //!   that.
 //! - Entries of removed messages are dropped once they are the majority, so a mostly empty segment
 //!   uses little memory.
-//! - An *evicted* segment has a summary, and at most a few blocks of its entries.
-//! - A *cold* segment's summary has no rows (`messages/cold.rs`).
+//! - An *evicted* segment has its entries in an index file. In memory, it has a summary and at most
+//!   a few blocks of its entries.
+//! - A *cold* segment's summary has no rows, which are per-subject counts
+//!   (`message_bytes/cold.rs`).
 
 mod by_subject;
 mod entry;
@@ -64,18 +66,20 @@ pub(crate) struct Segment {
     pub(super) has_many_subjects: bool,
     /// The time of the last message, even if it was removed.
     newest_time: Option<u64>,
-    /// Set from an eviction until the next removal.
+    /// Built when the entries are evicted, and kept until the next removal.
     summary: Option<Box<Summary>>,
     is_evicted: bool,
+    /// Whether the summary omits the per-subject rows.
     is_cold: bool,
-    /// The blocks of postings that are loaded while the segment is evicted.
+    /// The blocks of postings (a cold segment's messages, sorted by subject) that are currently
+    /// loaded, by block index.
     postings: BTreeMap<usize, Box<[Posting]>>,
     /// Whether a message was removed since the segment was created or last evicted.
     pub(crate) has_new_removals: bool,
     by_subject: Option<Box<BySubject>>,
     /// The index file that holds the entries.
     pub(crate) index_file: Option<IndexFile>,
-    /// This segment's contribution to the log's total.
+    /// This segment's contribution to the log's totals of evictable entries.
     pub(crate) in_files: InFiles,
     /// How the entries were used since the cache last visited them.
     pub(crate) need: Cell<Usage>,
@@ -100,9 +104,10 @@ pub(crate) struct SegmentFile {
     pub(crate) has_leftovers: bool,
     /// The later files that record removals of this segment's messages.
     pub(crate) removed_in: Vec<FileNumber>,
-    /// The length before compaction replaced the file. As long as a crash can bring the old file
-    /// back, later segments must record this length. A compacted copy knows its own. Also set for a
-    /// file truncated by damage, so that every start detects what is missing.
+    /// The file's length before compaction replaced it. As long as a crash can bring the old file
+    /// back, the next segment's header must record this length. The compacted copy does not need
+    /// its length recorded. Also set for a file truncated by damage, so that every start detects
+    /// what is missing.
     pub(crate) former_length: Option<u32>,
     /// In a compacted file, the bytes of non-message records, which another compaction would keep
     /// too.
@@ -212,7 +217,8 @@ impl Segment {
         }
     }
 
-    /// Excludes the file from compaction.
+    /// Excludes the file from compaction, by counting all its bytes as ones that a compaction would
+    /// keep.
     pub(crate) fn keep_file(&mut self) {
         if let Some(file) = &mut self.file {
             file.other_bytes = file.durable;
@@ -274,7 +280,7 @@ impl Segment {
             && (used <= head::HEAD_BYTES as usize || used + record_bytes <= bytes_max)
     }
 
-    /// Appends a message. Returns the range of the chunk that this closed, if any.
+    /// Appends a message. Returns the range of the in-memory chunk that became full, if any.
     #[inline]
     pub(crate) fn append(
         &mut self,
@@ -697,7 +703,8 @@ impl Segment {
         }
     }
 
-    /// The smallest distance that an entry at or after `sequence` can have.
+    /// The smallest distance (an entry's encoding of its sequence) that an entry at or after
+    /// `sequence` can have.
     #[inline]
     fn distance_to(&self, sequence: Sequence) -> u32 {
         match u32::try_from(sequence.saturating_sub(self.base)) {

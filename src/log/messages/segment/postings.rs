@@ -1,5 +1,5 @@
-//! Postings, which list a cold segment's messages by subject. They are the second part of its index
-//! file. *Both paths.*
+//! Postings, which list a cold segment's messages by subject. A cold segment keeps no per-subject
+//! data in memory, and the postings are the second part of its index file. *Both paths.*
 //!
 //! ```text
 //! posting: delta of the subject number | distance of the sequence, from the previous posting
@@ -16,10 +16,11 @@ use crate::messages::subjects::SubjectState;
 use std::ops::Range;
 use trunkline_base::codec::{Put, Take};
 
-/// A subject's number (`cold.rs`), and the distance of one of its messages.
+/// A subject's persistent number (see `cold.rs`), and the distance of one of its messages from the
+/// segment's base sequence.
 pub(super) type Posting = (u32, u32);
 
-/// A needed block that is not in memory. `None` if there is no index file.
+/// The index of a needed block that is not in memory, or `None` if there is no index file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Missing(pub(crate) Option<usize>);
 
@@ -46,8 +47,8 @@ pub(super) fn read(mut bytes: &[u8], postings: &mut Vec<Posting>) -> Option<()> 
 }
 
 impl Segment {
-    /// Iterates over a subject's messages within `range` in an evicted segment. A block is
-    /// requested only when the iterator reaches it.
+    /// Iterates over a subject's messages within `range` in an evicted segment. The iterator yields
+    /// an error when it reaches a block that is not loaded.
     pub(crate) fn postings_of(
         &self,
         number: u32,

@@ -7,7 +7,7 @@ use crate::messages::content::Usage;
 use crate::messages::subjects::SubjectId;
 use crate::{Sequence, SubjectState};
 
-/// Number of removed entries that are never worth a cleanup pass.
+/// The entries of removed messages are dropped once they outnumber the live ones by more than this.
 const REMOVED_KEPT: usize = 64;
 
 impl Segment {
@@ -23,8 +23,9 @@ impl Segment {
         Some(removed)
     }
 
-    /// Updates the summary after a removal from an evicted cold segment. If the first message was
-    /// removed, the next one's entry must be in memory too.
+    /// Updates the summary after a removal from a segment whose entries are evicted, which is only
+    /// allowed for a cold segment. If the first message was removed, the next one's entry must be
+    /// in memory too.
     #[cold]
     fn end_cold_removal(&mut self, distance: u32) {
         self.need.set(Usage::Used);
@@ -44,8 +45,8 @@ impl Segment {
     }
 
     /// Removes the first message in `from..=last`, and its successors in that range for as long as
-    /// they have the same subject. Returns that subject, with the first, last and number of the
-    /// removed messages.
+    /// they have the same subject. Returns that subject, with the count and the first and last
+    /// sequence of the removed messages.
     pub(crate) fn remove_same_subject_run(
         &mut self,
         from: Sequence,

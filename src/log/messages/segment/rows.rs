@@ -1,5 +1,5 @@
-//! The per-subject rows of a summary, each with a count, a first message and a last message. *Both
-//! paths.*
+//! The per-subject rows of a segment's summary (which stays in memory when its index is evicted),
+//! each with a count, a first message and a last message. *Both paths.*
 //!
 //! ```text
 //! row: delta of the subject id * 2, plus 1 if it has several messages | first |
@@ -17,12 +17,12 @@ use trunkline_base::codec::{Put, Take};
 /// Packed rows, sorted by subject.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Rows {
-    /// The sequence that distances are relative to.
+    /// The base sequence. A row stores its first message as the distance from this.
     base: Sequence,
     len: usize,
     bytes: Box<[u8]>,
-    /// Restart points for a search, besides the first row: the subject before a row, and the row's
-    /// offset.
+    /// The points at which a search can start decoding, besides the first row. Each holds the
+    /// subject of the preceding row, and the row's byte offset.
     marks: Box<[(SubjectId, u32)]>,
 }
 

@@ -1,4 +1,5 @@
-//! The encoding of a segment's summary in a checkpoint. *Control path.*
+//! The encoding of a segment's summary (what stays in memory while its index is on disk) in a
+//! checkpoint. *Control path.*
 //!
 //! ```text
 //! first time, newest time, bytes, messages with headers | bytes of the subjects: `rows.rs` |
@@ -60,8 +61,8 @@ impl Segment {
         }
     }
 
-    /// Restores an empty segment as an evicted one. `add` is called with each subject's saved id,
-    /// and returns its current id.
+    /// Restores an empty segment as an evicted one. `add_subject` is called with each subject's
+    /// saved id, and returns its current id.
     pub(crate) fn restore_summary(
         &mut self,
         mut saved: &[u8],
@@ -71,6 +72,8 @@ impl Segment {
         let rest = &mut saved;
         let first_time = rest.number()?;
         let newest_time = rest.number()?;
+        // `LOST` is the lowest flag bit of an entry's size, and so serves as the upper bound for
+        // sizes and offsets.
         let bytes = below(rest, LOST)?;
         let with_headers = below(rest, SPAN_MAX + 1)? as usize;
         let rows_bytes = below(rest, LOST)? as usize;
@@ -130,11 +133,13 @@ impl Segment {
     }
 }
 
+/// Reads a varint. Returns `None` unless it is below `end`.
 fn below(rest: &mut &[u8], end: u32) -> Option<u32> {
     let number = u32::try_from(rest.number()?).ok();
     number.filter(|number| *number < end)
 }
 
+/// Returns `None` if the data is invalid, and `Some(None)` if the segment has no index file.
 fn read_index_file(rest: &mut &[u8]) -> Option<Option<IndexFile>> {
     let mut number = || u32::try_from(rest.number()?).ok();
     let stamp = number()?;

@@ -2,9 +2,9 @@
 //! have a message and, unless the segment is cold, each subject's count, first message and last
 //! message. *Both paths.*
 //!
-//! Rows are immutable. A removal needs all entries, and the next eviction builds a new summary. In
-//! a cold segment, a removal needs only its own entry. Sequences are stored as distances from the
-//! segment's base.
+//! The per-subject rows are immutable. A removal therefore reloads all entries, and the next
+//! eviction builds a new summary. In a cold segment, which has no rows, a removal needs only its
+//! own entry. Sequences are stored as distances from the segment's base.
 
 use super::rows::Rows;
 use crate::Sequence;
@@ -17,16 +17,17 @@ pub(super) const SPAN_MAX: u32 = 1 << 21;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     base: Sequence,
-    /// From the first message to at least one past the last.
+    /// The distances from the first message up to at least one past the last.
     span: Range<u32>,
     pub(super) first_time: u64,
-    /// One bit per distance. Empty if the span has no gaps.
+    /// One bit per distance, set if that message exists. Empty if the span has no gaps.
     bits: Box<[u64]>,
     pub(crate) subjects: Rows,
 }
 
 impl Summary {
-    /// `runs` must be sorted and non-empty, and `subjects` sorted.
+    /// Creates a summary. `runs` are the ranges of distances that have messages. They must be
+    /// sorted, and there must be at least one. `subjects` must be sorted by id.
     pub(super) fn new(
         base: Sequence,
         first_time: u64,
@@ -48,7 +49,7 @@ impl Summary {
         }
     }
 
-    /// Removes a message from a cold segment's summary. It must not be the only one.
+    /// Removes a message from a cold segment's summary. It must not be the segment's only message.
     pub(super) fn remove(&mut self, distance: u32) {
         if distance == self.span.start {
             self.span.start = self.first_from(distance + 1).expect("it has others");

@@ -29,8 +29,8 @@ pub(in crate::messages) struct Bookmark {
 }
 
 impl Subjects {
-    /// Appends the subjects that match `pattern` to `found`. Each node consumes one of `visits`,
-    /// and a long token more. Returns `false` if `visits` runs out.
+    /// Appends the subjects that match `pattern` to `found`. Each node costs one of `visits_left`,
+    /// and a long token costs more. Returns `false` if they run out.
     pub(crate) fn matching(
         &self,
         pattern: &[u8],
@@ -41,8 +41,8 @@ impl Subjects {
         stop.is_none() && *visits > 0
     }
 
-    /// Calls `each` with every matching subject and the remaining visits. If `visits` runs out,
-    /// returns where to resume.
+    /// Calls `on_match` with every matching subject and the remaining visits. If `visits_left` runs
+    /// out, returns where to resume.
     pub(in crate::messages) fn walk(
         &self,
         pattern: &[u8],
@@ -70,6 +70,7 @@ impl Subjects {
                 continue;
             }
             let mut node = &self.nodes[at];
+            // Ascend to the nearest wildcard level that has another sibling.
             while node.next == NONE || !is_wildcard(token_at(depth)) {
                 depth = depth.checked_sub(1)?;
                 node = &self.nodes[node.parent];
@@ -97,8 +98,10 @@ impl Subjects {
     }
 
     pub(in crate::messages) fn bookmark(&self, stop: Stop) -> Bookmark {
-        // An empty node keeps its pin entry until a removal can prune it from the trie.
+        // A pin keeps a node in the trie. An empty node must keep its pin entry, even if released,
+        // until a removal can prune the node.
         let is_needed = |at| self.nodes.get(at).map(Node::holds) != Some(NodePayload::Nothing);
+        // Sweep two entries for each pin that is added, so that released pins cannot accumulate.
         for _ in 0..2 {
             self.pins.sweep(is_needed);
         }

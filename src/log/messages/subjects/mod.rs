@@ -2,17 +2,17 @@
 //!
 //! Subjects form a trie of tokens, so that a pattern visits only the matching part. All edges are
 //! in one hash table keyed by (parent, token), and a node is half a cache line. Siblings are
-//! linked, because `*` and `>` need all children. Unlike the pattern tries, this one holds literal
-//! subjects, possibly millions of them, and is searched with a pattern.
+//! linked, because `*` and `>` need all children. Unlike the tries that route subscriptions, this
+//! one holds literal subjects, possibly millions of them, and is searched with a pattern.
 //!
 //! Invariants:
 //!
 //! - A subject's first and last messages are always known without a search. Per-subject limits
 //!   remove the first with each publish, and compare-and-set needs the last. The only exception is
-//!   in `cold.rs`.
-//! - To that end, a subject with up to [`LISTED_MAX`] messages keeps a list of those between its
-//!   first and last. A subject with more is *dense*: the search from one message to the next is
-//!   short, and `Messages` performs it.
+//!   the first message of a subject in cold segments (see `cold.rs`).
+//! - To that end, a subject with up to [`LIST_LEN_MAX`] messages keeps a list of the messages
+//!   between its first and last. A subject with more is *dense* and has no list. Its messages are
+//!   close together, so `Messages` finds the next one with a short search.
 //! - A subject without messages is forgotten at the next change, so its name can still be read
 //!   after its last message is removed. Its node stays longer if a walk has paused there.
 
@@ -49,7 +49,8 @@ impl SubjectId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubjectState {
     pub count: u64,
-    /// Only a lower bound if the subject has cold messages. Other crates use `Messages::first_of`.
+    /// The first message. Only a lower bound if the subject has messages in cold segments. Other
+    /// crates use `Messages::first_of`.
     pub(crate) first: Sequence,
     pub last: Sequence,
 }
@@ -76,7 +77,8 @@ impl SubjectState {
     }
 }
 
-/// The end of a dense subject that a removal has left unknown, and that the log must search for.
+/// One end of a subject: its first or its last message. A removal from a dense subject returns the
+/// end that the log must search for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubjectEnd {
     First,
@@ -151,14 +153,15 @@ impl Subjects {
         self.len
     }
 
-    /// Returns the steps spent on changes since the last call. Inserting or removing a node costs
-    /// more than visiting one.
+    /// Returns the work, in meter steps, spent on changes since the last call. Inserting or
+    /// removing a node costs more than visiting one.
     #[inline]
     pub(super) fn take_steps(&mut self) -> usize {
         std::mem::take(&mut self.changes) * 2 * price::NODE
     }
 
-    /// The approximate memory, excluding the message lists. A few nodes can pin the memory of many.
+    /// The approximate memory, excluding the message lists. It includes unused slab capacity,
+    /// because a few remaining nodes can keep the memory of many allocated.
     pub(crate) fn bytes(&self) -> usize {
         let nodes = self.nodes.further_capacity() * size_of::<Node>();
         let details = self.details.len().max(self.details.further_capacity());
@@ -277,8 +280,8 @@ impl Subjects {
         }
     }
 
-    /// Adds the messages of a summary, which must be the newest in the log. Returns `false` if the
-    /// subject has newer ones.
+    /// Adds a whole segment's messages on one subject, which must be the newest in the log. Returns
+    /// `false` if the subject already has newer ones.
     pub(super) fn add_many(&mut self, id: SubjectId, more: SubjectState) -> bool {
         if more.count == 1 && self.state(id).is_none() {
             self.add_to(id, more.first);
@@ -298,8 +301,8 @@ impl Subjects {
         true
     }
 
-    /// Makes these subjects dense, since their lists would otherwise grow with the messages on
-    /// disk.
+    /// Drops the message lists of these subjects, which makes them dense. Otherwise the lists would
+    /// grow with the messages whose index is only on disk.
     pub(crate) fn drop_lists(&mut self, ids: impl Iterator<Item = SubjectId>) {
         for id in ids {
             if let NodePayload::Details(key) = self.nodes[id.0].holds() {
@@ -526,7 +529,7 @@ impl Subjects {
         }
     }
 
-    /// Removes a node and its ancestors, as far as no subject or walk needs them.
+    /// Removes a node and its ancestors, up to the first one that a subject or a walk still needs.
     fn prune(&mut self, mut at: u32) {
         while self.nodes.get(at).map(Node::holds) == Some(NodePayload::Nothing)
             && !self.pins.contains(at)
@@ -561,6 +564,7 @@ fn shared_bytes(one: &[u8], other: &[u8]) -> usize {
 
 /// The memory of a node, including its edge and token.
 fn node_bytes(token: &[u8]) -> usize {
+    // The 16 bytes are for the edge.
     size_of::<Node>() + 16 + tokens::extra_bytes(token)
 }
 

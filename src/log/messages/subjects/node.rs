@@ -8,14 +8,16 @@ use super::tokens::Token;
 use crate::Sequence;
 use std::collections::VecDeque;
 
-/// Half a cache line.
+/// A trie node, which takes half a cache line.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) token: Token,
     pub(super) parent: u32,
+    /// The next and previous sibling.
     pub(super) next: u32,
     pub(super) previous: u32,
-    /// A packed [`NodePayload`]. The upper half is one of the tags below, or part of a sequence.
+    /// A packed [`NodePayload`]. The upper half is one of the tags below, or the upper half of a
+    /// message's sequence.
     packed: u64,
 }
 
@@ -34,7 +36,8 @@ pub(super) enum NodePayload {
 #[derive(Debug)]
 pub(super) struct Details {
     pub(super) state: SubjectState,
-    /// The messages between the first and the last one. Empty if the subject is dense.
+    /// The messages between the first and the last one. Empty if the subject has too many messages
+    /// to list (it is dense).
     pub(super) between: VecDeque<Sequence>,
     pub(super) child: u32,
 }

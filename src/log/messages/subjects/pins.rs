@@ -6,8 +6,8 @@
 //! Invariants:
 //!
 //! - Every entry refers to an existing node.
-//! - A walk releases its pin by dropping it. Each new pin and each removal sweeps for released
-//!   pins, so the number of entries tracks the number of walks.
+//! - A walk releases its pin by dropping it. Adding a pin and removing a message both sweep for
+//!   released pins, so the number of entries stays close to the number of paused walks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -48,12 +48,14 @@ impl Pins {
             .is_some_and(|own| Arc::ptr_eq(own, &pin.0))
     }
 
-    /// Examines the next entry. If it is released and `may_go`, removes it and returns its node.
+    /// Examines the next entry, round-robin. If its pin is released and `can_remove` agrees,
+    /// removes the entry and returns its node.
     pub(super) fn sweep(&self, may_go: impl FnOnce(u32) -> bool) -> Option<u32> {
         let mut by_node = self.by_node.borrow_mut();
         let next = by_node.range(self.swept.get()..).next();
         let (&node, pin) = next.or_else(|| by_node.first_key_value())?;
         self.swept.set(node + 1);
+        // If the map holds the only reference, all pins on this node have been dropped.
         let goes = Arc::strong_count(pin) == 1 && may_go(node);
         goes.then(|| by_node.remove(&node)).map(|_| node)
     }

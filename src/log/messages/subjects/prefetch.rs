@@ -1,4 +1,5 @@
-//! Walks the trie for several subjects in lockstep. *Hot path.*
+//! Prefetches trie nodes into the CPU cache, by walking the trie for several subjects in lockstep.
+//! *Hot path.*
 
 use super::{NONE, SubjectId, Subjects, edge_hash, tokens};
 use std::hint::black_box;
@@ -7,8 +8,8 @@ use std::hint::black_box;
 const DEPTH_MAX: usize = 12;
 
 impl Subjects {
-    /// Touches the edges and nodes of several subjects, level by level. Returns their likely ids,
-    /// since only hashes are compared.
+    /// Touches the edges and nodes of several subjects, level by level. Returns their ids. An id
+    /// may be wrong, because only hashes are compared.
     pub(in crate::messages) fn prefetch<const N: usize>(
         &self,
         mut names: [&[u8]; N],
@@ -29,11 +30,13 @@ impl Subjects {
                     *name = rest.get(1..).unwrap_or_default();
                 }
             }
+            // Look up each edge by its hash alone. Comparing tokens would stall on the node.
             for (step, at) in steps.iter().zip(&mut at) {
                 if let Some((hash, _)) = step {
                     *at = self.edges.find(*hash, |_| true).unwrap_or(NONE);
                 }
             }
+            // Touch each node, and its token if that is stored outside the node.
             for ((step, name), at) in steps.iter().zip(&mut names).zip(at) {
                 match (step, self.nodes.get(at)) {
                     (Some((_, true)), Some(node)) => {

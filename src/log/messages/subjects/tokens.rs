@@ -3,7 +3,7 @@
 use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
 
-/// A token, or its key in [`Tokens`]. 12 bytes.
+/// A short token stored inline, or the key of a longer one in [`Tokens`]. Takes 12 bytes.
 #[derive(Debug)]
 pub(super) enum Token {
     /// Padded with [`FILLER`].
@@ -21,7 +21,8 @@ pub(super) struct Tokens {
 
 const SHORT_MAX: usize = 11;
 const MEDIUM_MAX: usize = 22;
-/// Enough for a UUID with a prefix. Longer tokens get an allocation.
+/// Maximum length of a long token that needs no allocation of its own. Enough for a UUID with a
+/// prefix.
 const LONG_INLINE_MAX: usize = 46;
 
 /// The padding byte, which no token contains.

@@ -1,5 +1,5 @@
-//! The last phase of opening: compares the log with its end mark and manifest, and reports what was
-//! lost. *Control path.*
+//! The last phase of opening: compares the log with its end mark (where it ended at the last clean
+//! stop) and its manifest (the list of its segments), and reports what was lost. *Control path.*
 
 use super::{Opened, Opening, Step};
 use crate::files::checkpointing::SMALL_LOG_BYTES;
@@ -20,7 +20,8 @@ impl Opening {
             .log
             .take()
             .unwrap_or_else(|| self.new_log(self.first, None));
-        // Files with older messages may have reappeared, if their removal was not synced.
+        // Drop all messages before the first sequence. Their files may have reappeared, if their
+        // removal was not synced.
         let first = self.first_alive;
         match log.forget_some(&mut (0..=first.saturating_sub(1))) {
             Forgotten::All => {}
@@ -61,7 +62,8 @@ impl Opening {
         let has_all = self.resumed_bytes.is_some() || bytes <= SMALL_LOG_BYTES;
         own.last = (self.is_durable && has_all).then_some((0, bytes));
         files.mark_opened(self.next_ticket, &self.report, &mut log.messages);
-        // Every open yields this state until the stream has skipped the sequences.
+        // Messages may be missing at the end. Every open reports that through this state, until the
+        // stream has skipped their sequences.
         if self.end_mark.is_some_and(|it| log.messages.next < it.base) {
             self.states.entry(LOSS_STATE.into()).or_default();
         }
@@ -72,8 +74,8 @@ impl Opening {
         }))
     }
 
-    /// Reports what the end mark names but the files lack, and skips those sequences. Starts a new
-    /// segment if the last one cannot accept more records.
+    /// Reports the file and the messages that should exist according to the end mark but do not,
+    /// and skips those sequences. Starts a new segment if the last one cannot accept more records.
     fn reach_end_mark(&mut self, log: &mut Log) {
         let last = log
             .messages
@@ -118,7 +120,8 @@ impl Opening {
         }
     }
 
-    /// Reports files that the manifest lists but are missing, and the reverse.
+    /// Reports files that the manifest lists but are missing, and empty files that exist but should
+    /// not.
     fn compare_with_manifest(&mut self, log: &mut Log) {
         let Some(files) = &mut log.files else {
             return;

@@ -1,9 +1,10 @@
 //! Handles index files while a log is being opened. *Control path.*
 //!
-//! A removal recorded after the checkpoint may need entries that are on disk, and opening waits for
-//! them. When all segments are read, their index files are written and their entries evicted along
-//! the way, so that memory does not grow with the number of messages. Entries that a removal has
-//! reloaded stay in memory, or each segment could cause all others to be reread.
+//! A removal recorded after the checkpoint may need index entries that are on disk, and opening
+//! waits for them. If there is no usable checkpoint, all segments are read. Their index files are
+//! written and their entries evicted along the way, so that memory does not grow with the number of
+//! messages. Entries that a removal has reloaded stay in memory. Otherwise each segment could cause
+//! all others to be reread.
 
 use super::{Opening, Step};
 use crate::format::file_op::{FileError, FileNumber, FileResult, Ticket};
@@ -11,7 +12,7 @@ use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]
 pub(super) struct IndexProgress {
-    /// The log's own operations in flight.
+    /// The index operations that the log itself has submitted, and that are in flight.
     out: BTreeSet<Ticket>,
     /// Segments up to this one have been considered for eviction.
     evicted: FileNumber,
@@ -78,7 +79,8 @@ impl Opening {
         if log.files().index_has_failed() {
             return Some(Step::Failed(FileError::Failed));
         }
-        // A message erased after the checkpoint left no subject in its segment.
+        // A message that was erased after the checkpoint has left no subject in its segment, so the
+        // checkpoint's counts cannot be corrected.
         if log.messages.cold.has_guessed && self.resumed_bytes.is_some() {
             return Some(self.start_over());
         }

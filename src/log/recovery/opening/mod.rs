@@ -1,14 +1,14 @@
 //! Opens a log from its files. *Control path.*
 //!
 //! The log's owner lists the stream's directory, executes the file operations, and calls
-//! [`Opening::step`] until the log is ready. Segments are read in order, starting from the
-//! checkpoint if there is a usable one (`opening/resuming.rs`).
+//! [`LogOpener::step`] until the log is ready. Segments are read in order, starting from the
+//! checkpoint if there is a usable one (`opening/restoring.rs`).
 //!
 //! ```text
 //!                        no usable checkpoint          next segment
 //!                    ┌──────────────────────────────┐  ┌───────────┐
 //!                    │                              ▼  ▼           │
-//! Listing ──► Heads ─┴► Checkpoint ─► Resuming ─► Content ──► Records ──► Sync ──► done
+//! Listing ► Headers ─┴► Checkpoint ► Restoring ─► Content ──► Records ──► Sync ──► done
 //!                                                              │   ▲
 //!                                                              ▼   │
 //!                                                           MoreRecords
@@ -16,17 +16,18 @@
 //!
 //! Invariants:
 //!
-//! - The log ends up as it was after one of its batches: the last durable one, or one that was in
-//!   flight.
-//! - Before the log is returned, its last batch is rewritten and fsynced. It may exist only in the
-//!   page cache, and anything exposed must be durable. An fsync alone would not suffice, because
-//!   after an earlier failed fsync, the kernel considers the pages clean. A log that exactly
-//!   matches its checkpoint needs none of this.
+//! - The log ends up as it was after one of its commit batches: the last durable one, or one that
+//!   was in flight.
+//! - Before the log is returned, its last batch is rewritten and fsynced. That batch may exist only
+//!   in the page cache, and anything exposed must be durable. An fsync alone would not suffice,
+//!   because after an earlier failed fsync, the kernel considers the pages clean. A log that
+//!   exactly matches its checkpoint needs none of this.
 //! - No file is removed just because it is unknown. Files that were never written, and unfinished
 //!   compaction copies, are removed. All others are quarantined.
 //! - Any state that damage or a missing file may have affected is reported. See `suspect_states.rs`
 //!   and `manifest.rs`.
-//! - No sequence covered by the end mark is reused. A damaged last segment gets no more records.
+//! - No sequence covered by the end mark (the record of the last clean stop) is reused. A damaged
+//!   last segment gets no more records.
 //! - A length from a file is checked against the remaining bytes before it is used.
 
 mod finishing;
@@ -79,14 +80,15 @@ pub struct Opening {
     is_durable: bool,
     /// All messages before this sequence are removed.
     first_alive: Sequence,
-    /// The next sequence before a segment header raised it, until a record confirms the header.
+    /// The value that the log's next sequence had before a segment header raised it. Kept until a
+    /// record confirms the header.
     next_before_head: Option<Sequence>,
     /// Whether the current segment is a compacted copy.
     is_copy: bool,
     /// The segments without a valid header, each with the first sequence named by one of its
     /// records.
     headless: BTreeMap<FileNumber, Option<Sequence>>,
-    /// The newest such segment that an earlier pass found after all valid headers, or 0.
+    /// The newest headerless segment that an earlier pass found after all valid headers, or 0.
     headless_end: FileNumber,
     /// Whether the current segment is damaged.
     is_damaged: bool,
@@ -100,8 +102,8 @@ pub struct Opening {
     last_batch: (u32, Bytes),
     states: BTreeMap<Box<[u8]>, SavedState>,
     report: Report,
-    /// The next sequence at the last damage, until a later record shows how many messages were
-    /// lost.
+    /// The log's next sequence when the last damage was found. Kept until a later record shows how
+    /// many messages were lost.
     damage: Option<Sequence>,
     doubts: SuspectStates,
     holes: FoundHoles,
@@ -117,7 +119,7 @@ pub struct Opening {
     may_use_checkpoint: bool,
     /// Whether a large log's checkpoint may exist that the log was not restored from.
     has_unused_checkpoint: bool,
-    /// The size of the checkpoint that the log was restored from.
+    /// The size of the checkpoint that the log was restored from, or `None` if none was used.
     resumed_bytes: Option<u64>,
     /// How far the segments must extend for that checkpoint to be valid, and the configuration in
     /// it.
@@ -153,7 +155,8 @@ enum Phase {
 struct File {
     number: FileNumber,
     bytes: u32,
-    /// `None` if neither its own header nor a later one records it.
+    /// The seed of the file's checksums. `None` if neither its own header nor a later one records
+    /// it.
     salt: Option<Salt>,
     head: Option<Head>,
     /// The segment's length, if the next segment records it.
@@ -179,7 +182,7 @@ impl File {
 /// The result of [`Opening::step`].
 #[derive(Debug)]
 pub enum Step {
-    /// Call again in a later slice.
+    /// Work remains. Call again.
     More,
     /// File operations are in flight.
     Waiting,
@@ -382,7 +385,8 @@ impl Opening {
         let file = self.files.front().expect("a file is left");
         let number = file.number;
         let from = file.read_from();
-        // Without a salt, only the end of the file can identify it, so read all of it.
+        // If the salt is unknown, it can only be recovered from the end of the file, so read all of
+        // it.
         let most = file.salt.map_or(u32::MAX, |_| READ_BYTES);
         let bytes = most.min(file.bytes - from);
         if bytes > 0 {
@@ -424,7 +428,8 @@ impl Opening {
                 self.make_blank_end_mark();
             }
         }
-        // Otherwise a removed file could reappear, and contradict what is written from now on.
+        // Sync the directory. Otherwise a removed file could reappear, and contradict what is
+        // written from now on.
         self.order(FileNumber(0), Work::SyncDirectory, false);
         Step::More
     }
@@ -438,6 +443,7 @@ impl Opening {
             (Work::Write { offset: 0, pieces }, false),
         ] {
             self.order(FileNumber::END_MARK, work, is_linked);
+            // Point the ticket at no slot, so that its result is ignored.
             self.results.pop();
             self.out.insert(Ticket(self.next_ticket - 1), usize::MAX);
         }

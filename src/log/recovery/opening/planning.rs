@@ -5,7 +5,7 @@ use crate::format::file_op::{FileNumber, Work};
 use crate::format::head::Head;
 use bytes::Bytes;
 
-/// A larger file cannot be a segment.
+/// Maximum size of a segment file. A larger file is quarantined.
 const FILE_BYTES_MAX: u64 = 512 << 20;
 
 impl Opening {
@@ -27,6 +27,8 @@ impl Opening {
             let head = Head::from_bytes(head);
             let is_headless_end = head.is_none() && later.is_none();
             let own = head.filter(|head| head.stream == self.directory.number);
+            // A compacted copy under a different number never replaced its original, so it is an
+            // unfinished copy.
             if own.is_some_and(|head| head.is_copy && head.number != *number) {
                 self.order(*number, Work::Remove, false);
                 continue;
@@ -37,6 +39,8 @@ impl Opening {
                 self.holes.note_length(previous, None);
             }
             let known = previous.filter(|previous| previous.number == *number);
+            // The newest segment has no successor, but the end mark may record its length and salt
+            // instead.
             let marked = newest.filter(|newest| {
                 let is_it = |head: Head| head.salt == newest.salt && !head.is_copy;
                 later.is_none() && newest.number == *number && head.is_none_or(is_it)
@@ -47,8 +51,8 @@ impl Opening {
             {
                 self.holes.note_length(former, Some(*bytes));
             }
-            // A later segment was started without this file, so either its first batch failed or it
-            // was copied in.
+            // A later segment was started without this file, so either this file's first batch
+            // failed, or it was copied into the directory.
             let is_stray =
                 later.is_some() && previous.is_none_or(|previous| previous.number < *number);
             let head = head.filter(|_| !is_stray);
@@ -79,7 +83,8 @@ impl Opening {
             }
             later = head.or(later);
         }
-        // These matter only if the manifest or end mark shows that they are missing.
+        // Record the predecessor of the oldest file and the end mark's file as possibly missing.
+        // They count only if the manifest or end mark shows that they are missing.
         for former in [later.and_then(|it| it.previous), newest]
             .into_iter()
             .flatten()

@@ -30,7 +30,7 @@ pub(super) struct Records {
     done: usize,
 }
 
-/// Records per slice, about 100 µs.
+/// Records replayed per call, which takes about 100 µs.
 const SLICE: usize = 512;
 
 impl Opening {
@@ -54,8 +54,8 @@ impl Opening {
         };
         let found = || salt_at_end(&data).filter(|salt| file.is_headless_end && is_new(salt));
         let Some(salt) = file.salt.or_else(found) else {
-            // Either a crash came before its first batch was durable, its header is lost, or it is
-            // a stray.
+            // The salt is unknown: a crash came before the file's first batch was durable, its
+            // header is lost, or the file does not belong to the log.
             if data.iter().all(|byte| *byte == 0) {
                 self.order(file.number, Work::Remove, false);
             } else if self.resumed_bytes.is_some() {
@@ -112,8 +112,9 @@ impl Opening {
             .as_ref()
             .map_or(self.first, |log| log.messages.next);
         self.starts.push((file.number, next));
-        // Sequences may have been skipped before a segment without that being durable. But if files
-        // in between are missing or damaged, only the header knows the sequence.
+        // The header's base may count skipped sequences that never became durable, so it is
+        // normally ignored. But if earlier files are missing or damaged, the header is the only
+        // source of the sequence.
         let before = self
             .log
             .as_ref()
@@ -217,7 +218,7 @@ impl Opening {
                     return self.start_over();
                 }
                 if let Some(segment) = segment.filter(|_| self.is_damaged) {
-                    // If no record is damaged, the header is.
+                    // If no record is damaged, the damage is in the header.
                     let bytes = Some(records.scan.damaged as u64).filter(|bytes| *bytes > 0);
                     let bytes = bytes.unwrap_or_else(|| HEAD_BYTES.into());
                     self.report.damaged.push((segment.number(), bytes));
@@ -303,7 +304,8 @@ impl Opening {
                 state.changes.clear();
             }
             Record::ChangeState { name, change } => {
-                // Changes of a removed state may outlive the files with its value and its removal.
+                // Ignore a change without a value. The changes of a removed state may outlive the
+                // files that held its value and its removal.
                 if let Some(state) = self.states.get_mut(*name) {
                     state.changes.push(change.to_vec());
                 }

@@ -32,7 +32,8 @@ pub(super) struct Resuming {
     /// The remaining segments, with their lengths.
     segments: VecDeque<(FileNumber, u64)>,
     names: NamesRead,
-    /// The parts with the names of cold subjects, held until the log exists.
+    /// The parts with the names of cold subjects (those of segments without per-subject data in
+    /// memory), held until the log exists.
     cold_names: Vec<Bytes>,
     /// Whether the in-flight read is for the last segment's postings.
     awaits_postings: bool,
@@ -46,11 +47,12 @@ pub(super) struct Resuming {
 enum Source {
     Checkpoint,
     Copy,
-    /// The checkpoint lacks the messages' subjects, so the postings must be read.
+    /// The checkpoint lacks the messages' subjects, so the postings (per-subject message lists)
+    /// must be read from the index file.
     Postings,
 }
 
-/// Number of parts before the memo: the state locations and the manifest.
+/// Number of parts before the owner's derived state: the state locations and the manifest.
 const PARTS_BEFORE_MEMO: usize = 2;
 
 /// Bytes of parts that one step restores.
@@ -129,6 +131,7 @@ impl Opening {
                 }
             };
             used_bytes += part.len() + 1;
+            // A part that starts with an empty field holds names of cold subjects.
             if !own.segments.is_empty() && next_field(&mut &part[..]) == Some(&[]) {
                 own.cold_names.push(part);
                 continue;
@@ -147,6 +150,7 @@ impl Opening {
                     None => return self.start_over(),
                 }
             }
+            // An empty part ends the owner's state, so the current part is the last one.
             if own.parts.len() > PARTS_BEFORE_MEMO && own.parts.back().is_some_and(Bytes::is_empty)
             {
                 own.parts.pop_back();
@@ -241,7 +245,8 @@ impl Opening {
         Some(Source::Postings)
     }
 
-    /// Restores the parts that concern the whole log. `end` is the last part.
+    /// Restores the parts that concern the whole log. `last_part` holds the newest file and its
+    /// length.
     fn resume_rest(&mut self, mut own: Resuming, end: &[u8]) -> Option<()> {
         let log = self.log.as_mut()?;
         let state = &own.head.state;
@@ -280,7 +285,8 @@ impl Opening {
     pub(super) fn start_over(&mut self) -> Step {
         let directory = Arc::clone(&self.directory);
         let files = self.listed.clone();
-        // All earlier operations have completed, and removed only unused files.
+        // All earlier operations have completed. If they removed any unused files, the directory
+        // must be listed again.
         let is_unchanged = !self.has_changed_files;
         let again = if is_unchanged {
             Opening::new(directory, files, self.first, self.seed)
