@@ -7,7 +7,7 @@
 //! | [`nats_server`] | nats-server's store format |
 //! | [`nats_mqtt`] | its MQTT streams, which the two servers organize differently |
 //! | [`streaming_server`] | nats-streaming-server's store format |
-//! | `own` | reads and writes Trunkline's logs |
+//! | `trunkline_store` | reads and writes Trunkline's logs |
 //! | `report` | output for the operator |
 //!
 //! Streams are copied one at a time, and each is verified by reading its new files back. Memory
@@ -204,6 +204,7 @@ impl Transfer {
         if root.is_dir() && !self.is_dry_run {
             staging::settle(directory)?;
         }
+        // The store is not in the source format, so it may have been converted already.
         if root.is_dir() && directory::is_store(&root) != self.is_export {
             let is_done =
                 !self.is_export || directory::is_nats_server_store(&root).unwrap_or(false);
@@ -299,7 +300,9 @@ impl Transfer {
         }
     }
 
-    /// Runs the conversion. `finish` renames the new store into place.
+    /// Runs the conversion in a staging directory. `finish` renames the new store into place. The
+    /// conversion fails if the source's fingerprints, which detect modified files, differ
+    /// afterwards.
     fn convert(
         &self,
         source: &Store,
@@ -458,6 +461,7 @@ impl Transfer {
                 let mut attempts = (0..LIVE_ATTEMPTS).filter_map(|_| {
                     let before = entry.fingerprints();
                     let result = self.copy_stream(source, entry, None, status);
+                    // Retry only if the read failed while the files were changing.
                     (result.is_ok() || entry.fingerprints() == before).then_some(result)
                 });
                 let result = attempts.next().unwrap_or_else(|| {
@@ -635,7 +639,8 @@ impl Store {
 
     fn fingerprints(&self) -> Result<Vec<Fingerprint>, String> {
         Ok(match self {
-            // The new store may be written beside the channels.
+            // Fingerprint each channel instead of the root, because the new store may be written
+            // into the root.
             Store::Streaming(store) => store
                 .list()?
                 .0
@@ -659,7 +664,7 @@ impl Entry {
     }
 
     fn is_named(&self, name: &str) -> bool {
-        // nats-streaming-server names a directory after its channel.
+        // Also accept the directory's name, which for nats-streaming-server is the channel's name.
         name == self.name
             || self.path.file_name() == Some(name.as_ref())
             || name.rsplit_once('/') == Some((&self.account, &self.name))

@@ -55,6 +55,7 @@ impl OwnStore {
         Ok((entries.collect(), listed.foreign))
     }
 
+    /// Opens and checks a stream's log. Damage is recorded in `findings` as a loss.
     pub(super) fn open<'a>(
         &'a self,
         entry: &'a Entry,
@@ -85,6 +86,7 @@ impl OwnStore {
         let Some(mut stream) = read_portable(&log, trunkline_disk::SERVICES) else {
             return Ok(None);
         };
+        // The end of the log was lost. Skip the sequences that clients may already have seen.
         if unflushed_end.is_some() {
             stream.last += EARLY_SEQUENCES_MAX;
         }
@@ -116,6 +118,7 @@ impl OwnReader<'_> {
         each: &mut EachMessage<'_>,
     ) -> Result<(), Failure> {
         match read_messages(&self.log, self.files, each)? {
+            // `read_messages` returns the number of messages that it could not read.
             0 => Ok(()),
             missing => findings.lose(format_args!("{missing} messages are damaged")),
         }

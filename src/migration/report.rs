@@ -19,7 +19,7 @@ const STATUS_EVERY: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub(super) notes: Vec<String>,
-    /// The conversion itself wrote the files being read.
+    /// Whether the files being read were written by this conversion. If so, any damage is fatal.
     pub(super) are_files_new: bool,
     accepts_loss: bool,
 }
@@ -84,6 +84,7 @@ impl Status {
                     let _ = writeln!(std::io::stderr(), "{}", status.line(streams));
                 }
             });
+            // Dropping the sender when `work` ends stops the printing thread.
             let _running = running;
             work(status)
         })
@@ -100,6 +101,7 @@ impl Status {
         self.show_messages(0);
     }
 
+    /// Marks the start of the final flush, which follows the last stream.
     pub(super) fn begin_flush(&self) {
         self.position().stream = None;
     }

@@ -1,8 +1,9 @@
 //! Converts the logs of an account's session stores to nats-server's MQTT streams. *In `trunkline
 //! store export`.*
 //!
-//! Queued and retained messages keep their sequences. Each QoS 1 or 2 subscription becomes a
-//! consumer that is positioned at the start of its queue, with its in-flight messages as pending.
+//! A session store is the service that keeps an account's MQTT sessions in a stream. Queued and
+//! retained messages keep their sequences. Each QoS 1 or 2 subscription becomes a consumer that is
+//! positioned at the start of its queue, with its in-flight messages as pending.
 //!
 //! With several session stores, the logs are concatenated, which preserves the order within a
 //! topic. A consumer is then positioned after the last message that its session has finished, and
@@ -28,8 +29,8 @@ use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
 
 const SECOND: u64 = 1_000_000_000;
 
-/// `ACK_WAIT` and `PENDING_MAX` are nats-server's defaults. It allows 65,535 pending messages
-/// across all consumers of a session.
+/// `ACK_WAIT` and `PENDING_MAX` are nats-server's defaults. nats-server allows 65,535 pending
+/// messages across all consumers of a session.
 const ACK_WAIT: u64 = 30 * SECOND;
 const PENDING_MAX: usize = 1024;
 const PENDING_OF_SESSION_MAX: usize = 0xffff;
@@ -67,10 +68,11 @@ struct Client {
     hash: String,
     record: SessionRecord,
     readers: Vec<Reader>,
+    /// The packet identifiers of the `PUBREL`s that await their `PUBCOMP`.
     releases: Vec<u16>,
 }
 
-/// A consumer of `$MQTT_msgs`.
+/// A subscription's position in the queued messages. It becomes a consumer of `$MQTT_msgs`.
 #[derive(Debug)]
 struct Reader {
     pattern: Vec<u8>,
@@ -79,8 +81,9 @@ struct Reader {
     /// The first sequence of the reader's queue in each log.
     starts: Vec<Sequence>,
     next: Sequence,
-    /// With several logs, this also collects the needed messages from `next` on, which `finish`
-    /// drops.
+    /// The sequences that become the consumer's pending messages. With several logs, this also
+    /// collects needed messages at or after `next`. `finish` drops those, because the consumer has
+    /// yet to deliver them.
     pending: Vec<Sequence>,
 }
 
@@ -134,6 +137,7 @@ impl Export {
                 &Vec::from_iter([Some(&session)].into_iter().chain(parts)),
             );
         }
+        // All five exports produce the same notes on sessions, so only one of them reports those.
         if part != Part::Sessions {
             own.notes.clear();
         }
@@ -210,11 +214,11 @@ impl Export {
         matches!(self.part, Part::Queued | Part::Retained)
     }
 
-    /// Handles a message of the log at position `place`, whose store has the number `index`. Passes
-    /// it to `each` if it belongs in this stream.
+    /// Handles a message of the log at position `log_index`, whose store has the number
+    /// `store_index`. Passes it to `emit` if it belongs in this stream.
     ///
     /// # Errors
-    /// Any error from `each`.
+    /// Any error from `emit`.
     pub(super) fn take<E>(
         &mut self,
         place: usize,
@@ -278,6 +282,8 @@ impl Export {
             for client in in_flight {
                 let readers = self.clients[client].readers.iter_mut();
                 let matching = readers.filter(|it| subject::matches(&it.pattern, subject));
+                // Prefer a reader that still has the message in its queue, and then the highest
+                // QoS.
                 match matching.max_by_key(|it| (it.next <= sequence, it.qos)) {
                     Some(reader) if reader.next <= sequence => {}
                     Some(reader) => reader.pending.push(sequence),
@@ -358,7 +364,7 @@ impl Export {
         each(self.stream.last, &message)
     }
 
-    /// `pending` is in ascending order, and all below `next`.
+    /// `pending` is in ascending order, and all of its sequences are below `next`.
     fn add_consumer(&mut self, config: &Value, next: Sequence, pending: &[Sequence]) {
         let name = config["durable_name"].as_str().expect("it has one");
         let mut file = config.clone();
@@ -400,6 +406,7 @@ impl Client {
         parts: &[Option<&StoredSession>],
         leave: &mut dyn FnMut(&str),
     ) {
+        // Each subscription has at most two consumers, and one more delivers the `PUBREL`s.
         let consumers = 2 * session.subscriptions().count() + 1;
         for (own, next) in session.subscriptions() {
             let pattern = own.pattern;

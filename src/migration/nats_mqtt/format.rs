@@ -42,6 +42,7 @@ pub struct SessionRecord {
     pub subs: BTreeMap<String, u8>,
     /// The configurations of the session's consumers, keyed by [`consumer_key`].
     pub cons: BTreeMap<String, Value>,
+    /// The configuration of the consumer that delivers the session's `PUBREL`s.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pubrel: Option<Value>,
 }
@@ -98,7 +99,9 @@ impl Part {
     }
 }
 
-/// The key of the consumer for `part` of a subscription. `a.>` has a second consumer for `a`.
+/// Returns the key in `SessionRecord::cons` of the consumer that filters on `part`. A subscription
+/// to `a.>` has two consumers, for `a.>` and for `a`, because the MQTT filter `a/#` also matches
+/// `a`.
 pub fn consumer_key(pattern: &str, part: &[u8]) -> String {
     match pattern.strip_suffix(".>") {
         Some(above) if above.as_bytes() == part => format!("{above} fwc"),
@@ -130,6 +133,8 @@ pub fn read_retained<'a>(message: &NewMessage<'a>) -> Option<(u8, Cow<'a, [u8]>)
             (own.flags, BASE64.decode(own.msg.as_bytes()).ok()?.into())
         }
     };
+    // The flags are those of a `PUBLISH` packet: bit 0 is the retain flag, and bits 1 and 2 are the
+    // QoS.
     Some((flags >> 1 & 3, payload)).filter(|(qos, _)| *qos <= 2)
 }
 
@@ -140,6 +145,7 @@ pub fn retained_headers(topic: &[u8], qos: u8) -> Vec<u8> {
 
 /// Returns the subject and the retain flag of an unreleased QoS 2 message.
 pub fn read_held<'a>(message: &NewMessage<'a>) -> Option<(&'a [u8], bool)> {
+    // The second character of this header holds the flags, as a hex digit.
     let flags = header(message, "Nmqtt-Pub")?.get(1);
     let flags = flags.and_then(|digit| char::from(*digit).to_digit(16));
     let is_retained = flags.is_some_and(|flags| flags & 1 == 1);

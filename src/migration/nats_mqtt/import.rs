@@ -1,9 +1,10 @@
-//! Converts nats-server's MQTT streams to the log of a session store. *In `trunkline store
-//! import`.*
+//! Converts nats-server's MQTT streams to the log of a session store (the service that keeps an
+//! account's MQTT sessions). *In `trunkline store import`.*
 //!
 //! In nats-server, each subscription has a consumer, whose acks may have gaps. In Trunkline, a
-//! subscription receives all messages from one sequence on. It therefore starts after the last
-//! message sent to it, and earlier messages that it still needs become in-flight messages.
+//! subscription receives all messages from one sequence on. An imported subscription therefore
+//! starts after the last message that nats-server sent to it. Earlier messages that it still needs
+//! become in-flight messages.
 //!
 //! nats-server holds a QoS 2 message back until its `PUBREL`, whereas the session store does not.
 //! Held messages are therefore published during the import, and their packet identifiers stay in
@@ -40,9 +41,10 @@ pub(super) struct Import {
     /// The persistent sessions, keyed by the hash of their client id.
     clients: BTreeMap<String, Client>,
     readers: Vec<Reader>,
-    /// The readers' patterns, mapped to indexes in `readers`.
+    /// The subscriptions' patterns, mapped to indexes in `readers`.
     patterns: Patterns,
-    /// The held messages that are already in `$MQTT_msgs`.
+    /// The sequences in `$MQTT_qos2in` of the held messages that nats-server has already copied to
+    /// `$MQTT_msgs`.
     released: BTreeSet<Sequence>,
     /// Messages for the new log, buffered until [`Import::take`] emits them.
     made: Vec<NewLogMessage>,
@@ -63,7 +65,9 @@ struct Client {
     subject: String,
     /// Indexes into `Import::readers`.
     readers: Vec<usize>,
+    /// The packet identifiers of the `PUBREL`s that await their `PUBCOMP`.
     releases: Vec<u16>,
+    /// The packet identifiers of the QoS 2 messages that the client has published but not released.
     accepted: BTreeSet<u16>,
 }
 
@@ -77,6 +81,7 @@ struct Reader {
     /// The new sequences of the messages that the subscription needs, each with its delivery QoS.
     needed: Vec<(Sequence, u8)>,
     bytes: u64,
+    /// The sequence from which the subscription receives all messages of the new log.
     since: Sequence,
 }
 
@@ -106,7 +111,7 @@ struct Counts {
     stray_releases: u64,
 }
 
-/// The empty stream of a session store, as an agent would create it on a single server.
+/// The empty stream of a session store, as a single server would create it.
 pub(super) fn new_stream(created: Time) -> PortableStream {
     let mut config = stream_config(1);
     config["Created"] = json!(created);
@@ -177,6 +182,7 @@ impl Import {
         })
     }
 
+    /// Like the other per-stream handlers, returns `None` if the message is malformed.
     fn take_session(&mut self, message: &NewMessage<'_>) -> Option<()> {
         let mut record: SessionRecord = serde_json::from_slice(message.payload).ok()?;
         if record.id.is_empty() || record.id.contains('\0') {
@@ -262,6 +268,7 @@ impl Import {
                 .as_bytes()
                 .strip_suffix(b".>")
                 .is_some_and(|above| trunkline_base::subject::matches(above, subject));
+            // For a pattern `a.>`, the second consumer is the one for the parent subject `a`.
             let consumer = reader.consumers[usize::from(is_above)].as_ref();
             fate(consumer, sequence, message)
         };
@@ -404,7 +411,8 @@ impl Import {
     /// Sets the new stream's sessions and last sequence. `now` is the wall-clock time in
     /// nanoseconds.
     pub(super) fn finish(&mut self, stream: &mut PortableStream, now: u64) {
-        // A cluster adopts the replica with the highest last sequence.
+        // A cluster adopts the replica with the highest last sequence. The sum lets the new stream
+        // reflect how far the original streams had advanced.
         stream.last = self.last.max(self.progress);
         stream.last_time = self.last_time;
         let clients = std::mem::take(&mut self.clients);
@@ -448,6 +456,8 @@ impl Import {
         }
         // Another subscription may still have the message in its queue.
         in_flight.retain(|sequence, _| !readers.iter().any(|it| it.has_waiting(*sequence)));
+        // With too many messages in flight, restart each subscription at the first message that it
+        // needs.
         let is_set_back = in_flight.len() + client.releases.len() > IN_FLIGHT_MAX;
         if is_set_back {
             in_flight.clear();

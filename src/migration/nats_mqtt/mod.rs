@@ -1,5 +1,6 @@
 //! Converts MQTT state. nats-server keeps it in five streams per account, and Trunkline in one
-//! stream per session store. These readers present one layout as the other.
+//! stream per session store (a service that keeps MQTT sessions). The readers in this module
+//! present one layout as the other.
 //!
 //! | file | contents |
 //! |---|---|
@@ -65,7 +66,8 @@ pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
     others
 }
 
-/// Replaces the entries of the session stores of each account with five entries.
+/// Replaces the entries of the session stores of each account with one entry for each of
+/// nats-server's five MQTT streams.
 pub(crate) fn split(entries: Vec<Entry>) -> Vec<Entry> {
     let (session_stores, mut others): (Vec<_>, _) = entries
         .into_iter()
@@ -157,6 +159,7 @@ impl<'a> Split<'a> {
         };
         let layout = layout_of(first.log());
         let mut session_stores = vec![(0, first)];
+        // `all_stores` is a bit set. Clear bit 0, because the first store is already open.
         for (index, name) in each(layout.all() & !1).map(|index| (index, stream_of(index))) {
             let origin = entry.origins.iter().find(|it| it.name == name);
             match origin
@@ -224,6 +227,7 @@ fn of_part<T>(
     })
 }
 
+/// The wall-clock time in nanoseconds, rounded down to a second.
 fn now() -> u64 {
     unix_seconds().unsigned_abs() * 1_000_000_000
 }

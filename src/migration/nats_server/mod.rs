@@ -4,7 +4,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `reader`, `writer` | read and write the directory of one stream |
-//! | [`survey`] | scans the blocks for live messages, if the index is stale |
+//! | [`survey`] | `LiveScan`: scans the blocks for live messages, if the index is stale |
 //! | [`sources`] | `sources.db`: the positions of sources |
 //! | [`sealing`] | `*.key`: encryption |
 //!

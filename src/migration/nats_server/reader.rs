@@ -22,11 +22,12 @@ use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use trunkline_os::clock::unix_seconds;
 use trunkline_os::regular_file;
 
-/// The plaintext of a `meta.inf`, and the seed of its directory.
+/// The plaintext of a `meta.inf`, and the seed (encryption key) of its directory, if that is
+/// encrypted.
 type Meta = (Vec<u8>, Option<Seed>);
 
-/// Size limits, beyond which a file cannot be nats-server's. State files get a higher limit,
-/// because an index grows with its stream's subjects.
+/// Maximum file sizes. A larger file cannot have been written by nats-server. State files get a
+/// higher limit, because an index grows with its stream's subjects.
 const META_BYTES_MAX: usize = 8 << 20;
 const STATE_BYTES_MAX: usize = 1 << 30;
 
@@ -50,7 +51,8 @@ struct Files<'a> {
     blocks: BTreeSet<u32>,
 }
 
-/// A file's contents, or a description of its damage.
+/// A file's contents, or a description of its damage. Functions nest this in an outer `Result`,
+/// whose error is fatal.
 type Intact<T> = Result<T, String>;
 
 /// Lists the streams of the store in `root`, and the paths that are not streams.
@@ -101,6 +103,7 @@ impl<'a> NatsReader<'a> {
         let (plain, seed) = files.read_meta(&entry.path, Owner::Stream(name), name)??;
         let mut stream = meta::read_stream(name, &plain, &mut findings.notes)?;
 
+        // `obs` has one directory per consumer.
         for (name, path) in names_in(&entry.path.join("obs"))? {
             if path.is_file() || names_in(&path)?.is_empty() {
                 continue;
@@ -126,6 +129,7 @@ impl<'a> NatsReader<'a> {
         }))
     }
 
+    /// Reads `index.db`. Returns `None` if it is missing or unusable.
     fn read_index(&self, findings: &mut Findings) -> Result<Option<Index>, String> {
         let Some(file) = read_file(&self.files.messages.join("index.db"), STATE_BYTES_MAX)? else {
             return Ok(None);
@@ -142,6 +146,8 @@ impl<'a> NatsReader<'a> {
         Ok(index)
     }
 
+    /// Whether `index` matches the last block, which means that nothing was written after the
+    /// index.
     fn is_current(&self, index: &Index) -> Result<bool, String> {
         let Some(highest) = self.files.blocks.last().copied() else {
             return Ok(false);
@@ -195,7 +201,7 @@ impl<'a> NatsReader<'a> {
         each: &mut EachMessage<'_>,
     ) -> Result<(), Failure> {
         let blocks = self.files.blocks.clone();
-        // Freshly written files contain only live messages.
+        // Files that this conversion has just written contain only live messages.
         let mut survey = (!findings.are_files_new).then(|| Survey::new(&self.stream.config));
         if let Some(survey) = &mut survey {
             for number in blocks.iter().rev() {
@@ -313,7 +319,8 @@ impl<'a> Files<'a> {
             let numbers = names.iter().filter_map(|(name, _)| name.strip_suffix(end));
             numbers.filter_map(|number| number.parse().ok()).collect()
         };
-        // An interrupted purge takes effect as soon as it has written its block.
+        // A purge prepares its new block in `__new_msgs__`. If the purge was interrupted, it still
+        // takes effect as long as that block was written.
         let mut messages = entry.path.join("__new_msgs__");
         let of_purge = names_in(&messages)?;
         let mut blocks = numbers(&of_purge, ".blk");
@@ -443,7 +450,7 @@ pub(crate) fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, Strin
     Ok(names)
 }
 
-/// `None` if there is no such file.
+/// Opens a file. Returns `None` if it does not exist.
 pub(crate) fn open_file(path: &Path) -> Result<Option<File>, String> {
     match regular_file::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -451,7 +458,7 @@ pub(crate) fn open_file(path: &Path) -> Result<Option<File>, String> {
     }
 }
 
-/// `None` if there is no such file.
+/// Reads a file of at most `bytes_max` bytes. Returns `None` if it does not exist.
 fn read_file(path: &Path, bytes_max: usize) -> Result<Option<Vec<u8>>, String> {
     let Some(file) = open_file(path)? else {
         return Ok(None);

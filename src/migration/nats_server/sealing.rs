@@ -1,10 +1,10 @@
 //! The encryption of nats-server's files.
 //!
-//! Each stream, consumer and block has a *seed*, stored in a key file. *Sealed* data consists of a
-//! nonce, the ciphertext and a tag, using XChaCha20-Poly1305 or AES-256-GCM with a 16-byte nonce. A
-//! key file is sealed with the HMAC-SHA-256 of its account and context under the configured key.
-//! Blocks have no tag: they are encrypted with the bare stream cipher and the nonce of their key
-//! file.
+//! Each stream, consumer and block has its own random key, called a *seed*, which is stored in a
+//! key file. *Sealed* data consists of a nonce, the ciphertext and a tag, using XChaCha20-Poly1305
+//! or AES-256-GCM with a 16-byte nonce. A key file is itself sealed. Its key is the HMAC-SHA-256 of
+//! the names of its account and its owner, computed with the configured key. Blocks have no tag:
+//! they are encrypted with the bare stream cipher and the nonce of their key file.
 
 use aes_gcm::AesGcm;
 use aes_gcm::aead::consts::U16;
@@ -35,7 +35,9 @@ pub struct Seed {
 #[derive(Clone, Copy, Debug)]
 pub enum Owner<'a> {
     Stream(&'a str),
+    /// The names of the stream and of the consumer.
     Consumer(&'a str, &'a str),
+    /// The stream's name and the block's number.
     Block(&'a str, u32),
 }
 
@@ -43,6 +45,7 @@ impl Seed {
     /// Decrypts a key file. Returns `None` if no configured key fits, or if the file is corrupt.
     pub fn read(file: &[u8], keys: &StoreKeys, account: &str, owner: Owner<'_>) -> Option<Seed> {
         let mut ciphers = [StoreCipher::ChaCha, StoreCipher::Aes].into_iter();
+        // The ciphers have different nonce lengths, so the file's length identifies its cipher.
         let cipher =
             ciphers.find(|one| file.len() == nonce_bytes(*one) + SEED_BYTES + TAG_BYTES)?;
         let nonce = *file.first_chunk()?;
@@ -96,6 +99,7 @@ impl Seed {
         plain.ok()
     }
 
+    /// Encrypts `plain`. Returns the nonce, followed by the ciphertext and the tag.
     pub fn seal(&self, plain: &[u8], nonce: &Nonce) -> Vec<u8> {
         let key = &self.key.into();
         let sealed = match self.cipher {

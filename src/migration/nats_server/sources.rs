@@ -1,6 +1,6 @@
-//! The source positions of a nats-server stream. They come from `sources.db`, which is never
-//! encrypted, and from the headers of messages stored after it was written. Before 2.15, only the
-//! headers exist.
+//! The source positions of a nats-server stream: how far it has copied from each of its sources.
+//! The positions come from `sources.db`, which is never encrypted, and from the headers of messages
+//! stored after that file was written. Before 2.15, only the headers exist.
 //!
 //! ```text
 //! 1 | count u64 | first sequence not covered u64 | each: key, position, identity
@@ -16,8 +16,8 @@ const VERSION: u8 = 1;
 /// Limits the number of keys taken from headers, because any publisher can set the header.
 const KEYS_MAX: usize = 1 << 16;
 
-/// Parses `sources.db` into the positions and the first sequence whose header may change them.
-/// Returns `None` if the file is corrupt or has another version.
+/// Parses `sources.db`. Returns the positions, and the sequence of the first message that the file
+/// does not cover. Returns `None` if the file is corrupt or has another version.
 pub fn read(mut file: &[u8]) -> Option<(SourcePositions, Sequence)> {
     let [VERSION] = take_array(&mut file)? else {
         return None;
@@ -35,7 +35,8 @@ pub fn write(positions: &SourcePositions, last: Sequence) -> Vec<u8> {
     [&[VERSION], numbers.as_flattened(), &positions.to_run()].concat()
 }
 
-/// Updates `positions` from the next message's headers.
+/// Updates `positions` from the next message's `Nats-Stream-Source` header. Returns `None` if that
+/// header is missing or malformed.
 pub fn follow(positions: &mut SourcePositions, block: &[u8]) -> Option<()> {
     let (_, value) = headers::iter(block).find(|(name, _)| *name == b"Nats-Stream-Source")?;
     let mut words = value.split(|byte| *byte == b' ');

@@ -2,8 +2,9 @@
 //! live if it has no tombstone, no rollup has replaced it, and it is within the stream's limits.
 //! Expiry by age is left to the server.
 //!
-//! The scan runs from the newest record to the oldest, so it sees each tombstone before its
-//! message, and counts the messages that a limit keeps before those that it drops.
+//! The scan runs from the newest record to the oldest. It therefore sees each tombstone before the
+//! deleted message. It also sees the messages that fit within a limit before the older ones that
+//! exceed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_jetstream::backup::nats_files::block::{Content, Record};
@@ -20,8 +21,8 @@ pub struct Survey {
     per_subject: Option<u64>,
     /// Messages seen so far per subject, if there is a per-subject limit.
     subjects: BTreeMap<Box<[u8]>, u64>,
-    /// The subjects for which a rollup was seen, if the stream allows rollups. Messages that a
-    /// limit removed before the rollup have no tombstone.
+    /// The subjects for which a rollup was seen, if the stream allows rollups. Tombstones alone are
+    /// not enough, because messages that a limit removed before the rollup have none.
     rolled_up: Option<BTreeSet<Box<[u8]>>>,
     /// The capacity that the limits leave for older messages.
     messages_left: u64,
@@ -30,6 +31,7 @@ pub struct Survey {
 
 impl Survey {
     pub fn new(config: &StreamConfig) -> Survey {
+        // A stream-wide limit only removes messages under `discard: old`.
         let total = |limit| {
             let limit = StreamConfig::limit(limit).filter(|_| config.discard == Discard::Old);
             limit.unwrap_or(u64::MAX)
@@ -69,6 +71,7 @@ impl Survey {
             let messages_left = self.messages_left.checked_sub(1);
             match messages_left.zip(self.bytes_left.checked_sub(bytes)) {
                 Some(left) => (self.messages_left, self.bytes_left) = left,
+                // This message exceeds a limit, so it is dead, and so are all older ones.
                 None => self.first = record.sequence + 1,
             }
         }

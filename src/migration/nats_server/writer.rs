@@ -1,8 +1,8 @@
 //! Writes one stream in nats-server's format: its configuration, uncompressed blocks of live
 //! messages, its consumers and its sources. nats-server rebuilds the index itself.
 //!
-//! If a key is configured, the files are encrypted. nats-server would encrypt them too, but would
-//! then reset the stream's creation time.
+//! If a key is configured, the files are encrypted. nats-server would also encrypt plaintext files
+//! when it starts, but that would reset the stream's creation time.
 
 use crate::nats_server::sealing::{Owner, Seed};
 use crate::nats_server::sources;
@@ -17,7 +17,7 @@ use trunkline_jetstream::backup::nats_files::{Checksum, block, meta, progress};
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{NewMessage, Sequence, Storage};
 
-/// Target block size. nats-server loads a block in full, and closes its own at 2 to 8 MiB.
+/// Target block size. nats-server loads a block in full, and closes its own blocks at 2 to 8 MiB.
 const BLOCK_BYTES: u64 = 2 << 20;
 
 /// Maximum sequence span of a block. nats-server keeps an entry for every sequence in that span.
@@ -92,7 +92,8 @@ impl<'a> NatsWriter<'a> {
         Ok(())
     }
 
-    /// Writes a key file, if a key is configured.
+    /// Creates a seed (a random encryption key) and writes it to the key file at `path`. Returns
+    /// `None` if no key is configured.
     fn create_seed(&self, path: &Path, owner: Owner<'_>) -> Result<Option<Seed>, Failure> {
         let created = Seed::create(self.keys, self.account, owner, (random()?, random()?));
         let written = created.map(|(seed, file)| write(path, &file).map(|()| seed));
@@ -125,6 +126,7 @@ impl Writer for NatsWriter<'_> {
     }
 
     fn finish(&mut self, stream: &PortableStream) -> Result<PathBuf, Failure> {
+        // The last message was deleted. An erased record preserves the stream's last sequence.
         if stream.last > self.last {
             self.make_room(stream.last, 0)?;
             let last = stream.last;

@@ -16,6 +16,7 @@ use trunkline_jetstream::portable::PortableConsumer;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
 use trunkline_stan::mapping::Identity;
 
+/// The record types.
 const NEW: u8 = 1;
 const CHANGED: u8 = 2;
 const DELETED: u8 = 3;
@@ -43,7 +44,7 @@ pub(super) struct Subscription {
     pub(super) durable: String,
     #[prost(uint64, tag = "9")]
     pub(super) last_sent: Sequence,
-    /// Early versions set it only for groups.
+    /// Early versions of nats-streaming-server set this flag only for queue groups.
     #[prost(bool, tag = "10")]
     pub(super) is_durable: bool,
 }
@@ -111,9 +112,9 @@ impl Durables {
         Ok(())
     }
 
-    /// Converts the subscriptions to consumers of a channel whose first message is `first`. A group
-    /// gets the pending messages of all its members, and the ack wait of the newest one. Pending
-    /// messages are due for redelivery immediately.
+    /// Converts the subscriptions to consumers of a channel whose first sequence is `first`. A
+    /// group gets the pending messages of all its members, and the ack wait of the newest member.
+    /// Pending messages are due for redelivery immediately.
     ///
     /// # Errors
     /// The reason why JetStream rejects one of the consumers.
@@ -144,8 +145,8 @@ impl Durables {
     }
 }
 
-/// Merges a member's state into `progress`. The old server does not count deliveries, so consumer
-/// sequences equal stream sequences.
+/// Merges the state of one subscription or group member into `progress`. nats-streaming-server does
+/// not count deliveries, so consumer sequences equal stream sequences.
 fn add_member<'a>(
     progress: &mut PortableProgress,
     last_sent: Sequence,
@@ -170,6 +171,8 @@ fn add_member<'a>(
 }
 
 impl Subscription {
+    /// The client, durable name and queue group. The durable name is empty unless the subscription
+    /// is durable.
     fn identity(&self) -> Identity<'_> {
         let (durable, group) = match self.group.split_once(':') {
             Some((durable, group)) if self.is_durable && !group.is_empty() => (durable, group),

@@ -1,5 +1,6 @@
-//! Reads the messages of one nats-streaming-server channel, in order. Distinguishes the remains of
-//! a crash, which are only noted, from corruption, which the operator must accept.
+//! Reads the messages of one nats-streaming-server channel, in order. A channel is stored in
+//! slices, each with a data file and an index file. A torn write from a crash only produces a note
+//! in the report. Corruption is an error, unless the operator accepts the loss.
 
 use crate::nats_server::reader::{names_in, open_file};
 use crate::streaming_server::records::{Crc, Flaw};
@@ -11,9 +12,11 @@ use std::path::{Path, PathBuf};
 use trunkline_log::Sequence;
 use trunkline_stan::protocol::Delivery;
 
-/// A callback that receives a message, its size as the old server counts it, and its slice number.
+/// A callback that receives a message, its size as nats-streaming-server counts it, and its slice
+/// number.
 type EachStored<'a> = dyn FnMut(&mut Findings, Delivery, u64, u64) -> Result<(), Failure> + 'a;
 
+/// The slices of one channel.
 #[derive(Debug)]
 pub(crate) struct Slices<'a> {
     directory: &'a Path,
@@ -25,7 +28,8 @@ pub(crate) struct Slices<'a> {
 #[derive(Debug, Default)]
 struct Walk {
     last: Sequence,
-    /// The current run of consecutive messages with the same flaw: first, last and flaw.
+    /// The current run of consecutive messages with the same error: the first sequence, the last
+    /// sequence and the error.
     lost: Option<(Sequence, Sequence, Flaw)>,
     /// The number of sequences missing from all files, and the first of them.
     gaps: Option<(u64, Sequence)>,
@@ -52,7 +56,8 @@ impl<'a> Slices<'a> {
             }
         }
         for number in indexes.difference(&numbers) {
-            // The server deletes the data file of its oldest slice before the index file.
+            // The server deletes the data file of its oldest slice before the index file, so a
+            // leftover index before the first slice is not a loss.
             if numbers.first().is_none_or(|first| number > first) {
                 findings.lose(format_args!("msgs.{number}.dat is missing"))?;
             }
@@ -110,6 +115,8 @@ impl<'a> Slices<'a> {
             let note = format!("msgs.{number}.idx is missing or damaged, and is not used");
             findings.notes.push(note);
         }
+        // No message is missing if the next slice continues without a gap or, for the last slice,
+        // if its index is intact.
         let is_complete = match next {
             Some(next) => next == walk.last + 1,
             None => slice.is_index_whole(),
@@ -181,8 +188,8 @@ impl Walk {
     }
 }
 
-/// Reports the unreadable tail of a file. `may_be_torn` means that nothing suggests more than a
-/// torn write.
+/// Reports the unreadable tail of a file. `may_be_torn` is set if there is no other sign of damage.
+/// A truncated record then counts as a torn write, not as a loss.
 pub(crate) fn report_rest(
     file: &str,
     rest: Rest,

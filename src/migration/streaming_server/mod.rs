@@ -36,6 +36,8 @@ pub struct ServerInfo {
 }
 
 impl ServerInfo {
+    /// Parses `server.dat`. The inner error means that the file is corrupt.
+    ///
     /// # Errors
     /// If the file cannot be read.
     pub fn read(file: impl Read + Seek, crc: &Crc) -> io::Result<Result<ServerInfo, Flaw>> {

@@ -1,8 +1,8 @@
-//! Detects unconverted nats-streaming-server files, so that a server never starts without their
-//! channels.
+//! Detects unconverted nats-streaming-server files, so that a server never starts without the
+//! channels that those files hold.
 //!
-//! An import leaves the old files unchanged. They count as converted once the store has any NATS
-//! Streaming stream.
+//! An import leaves the old files unchanged. They count as converted once the Trunkline store has
+//! any NATS Streaming stream.
 
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::Options;
@@ -13,7 +13,8 @@ use trunkline_stan::mapping::{CLIENTS_STREAM, stream_name};
 /// Each channel has this file.
 pub(crate) const SUBSCRIPTIONS_FILE: &str = "subs.dat";
 
-/// Returns the streaming `dir` if it has nats-streaming-server channels and the store has none.
+/// Returns the configured streaming directory if it holds nats-streaming-server channels, and the
+/// Trunkline store has no NATS Streaming stream yet.
 pub fn unconverted(options: &Options) -> Option<&Path> {
     let streaming = options.streaming.as_deref().filter(|it| !it.is_in_memory)?;
     let old = streaming.directory.as_deref()?;

@@ -1,7 +1,8 @@
 //! Reads one nats-streaming-server channel as a stream with consumers.
 //!
-//! Messages removed by limits stay in the files until their whole slice is deleted. The limits are
-//! therefore reapplied if they are known, and the report counts the dropped messages.
+//! Messages removed by limits stay in the files until their whole slice (a data file and its index)
+//! is deleted. The limits are therefore reapplied if they are known, and the report counts the
+//! dropped messages.
 //!
 //! Invariant: the new stream's limits are large enough for all imported messages.
 
@@ -35,7 +36,7 @@ pub(crate) struct ChannelReader<'a> {
     stream: PortableStream,
 }
 
-/// A message count and byte size, as the old server accounts them.
+/// A message count and byte size, as nats-streaming-server counts them.
 #[derive(Clone, Copy, Debug, Default)]
 struct Amount {
     messages: u64,
@@ -87,7 +88,7 @@ impl<'a> ChannelReader<'a> {
         let Some(limits) = self.limits.filter(|it| it.max_msgs > 0 || it.max_bytes > 0) else {
             return Ok(Amount::default());
         };
-        // `newer` counts from the last message of the first slice.
+        // `since_first_slice` covers the last message of the first slice, and all later messages.
         let mut all = Amount::default();
         let mut newer = Amount::default();
         let mut first_slice = None;
@@ -142,8 +143,8 @@ impl<'a> ChannelReader<'a> {
         Ok(())
     }
 
-    /// Raises the limits to fit all imported messages. Startup preserves a raised limit, as it does
-    /// one that a user has edited.
+    /// Raises the limits to fit all imported messages. When the server starts, it keeps a raised
+    /// limit, just as it keeps a limit that a user has edited.
     fn raise_limits(&mut self, moved: Tally, findings: &mut Findings) {
         let config = &mut self.stream.config;
         for (name, limit, needed) in [
@@ -151,6 +152,7 @@ impl<'a> ChannelReader<'a> {
             ("max_bytes", &mut config.max_bytes, moved.bytes),
         ] {
             let needed = i64::try_from(needed).unwrap_or(i64::MAX);
+            // A limit of 0 or less means unlimited.
             if (1..needed).contains(limit) {
                 findings.notes.push(format!(
                     "its {name} is {needed} and not {limit}, so that all messages stay. New ones \
@@ -236,12 +238,14 @@ impl Amount {
 
     /// Whether this amount exceeds the limits. The last message is kept regardless of its size.
     fn exceeds(self, limits: &ChannelLimits) -> bool {
+        // A limit of 0 means unlimited.
         let is_over = |limit, amount| (1..amount).contains(&limit);
         self.messages > 1
             && (is_over(limits.max_msgs, self.messages) || is_over(limits.max_bytes, self.bytes))
     }
 }
 
+/// Returns a header block with the message's reply subject, or an empty string if it has none.
 fn headers_of(message: &Delivery, findings: &mut Findings) -> Result<String, Failure> {
     let reply = &message.reply;
     let sequence = message.sequence;

@@ -1,4 +1,5 @@
-//! The framing of the `.dat` files. Integers are little-endian, and bodies are protobuf.
+//! The framing of nats-streaming-server's `.dat` files. Integers are little-endian, and bodies are
+//! protobuf.
 //!
 //! ```text
 //! u32 version (1) | each: u32 size, u32 CRC-32 of the body, body
@@ -82,7 +83,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         })
     }
 
-    /// The offset of the next record. A flaw does not advance it.
+    /// The offset of the next record. It does not advance past a record that `read_next` rejects.
     pub fn offset(&self) -> u64 {
         self.next
     }
@@ -105,7 +106,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         Ok(self.read_record(None)?.map(Some))
     }
 
-    /// Reads the record at an index entry. Advances past the record even if it has a flaw.
+    /// Reads the record at an index entry. Advances past the record even if it is corrupt.
     pub(super) fn read_at(
         &mut self,
         offset: u64,
@@ -125,6 +126,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         Ok(flaw.map_or(Ok(Record { kind: 0, body }), Err))
     }
 
+    /// At the start of the file, reads and checks the version. Does nothing anywhere else.
     fn pass_version(&mut self) -> io::Result<Result<(), Flaw>> {
         if self.next == 0 {
             if self.length < VERSION.len() as u64 {
@@ -138,6 +140,8 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         Ok(Ok(()))
     }
 
+    /// Reads the record at `next_offset`. `indexed_size` is its size according to the index, if
+    /// known.
     fn read_record(&mut self, expected: Option<u32>) -> io::Result<Result<Record<'_>, Flaw>> {
         let Some(left) = self.bytes_left().checked_sub(HEAD_BYTES) else {
             return Ok(Err(Flaw::Unfinished));
@@ -241,6 +245,7 @@ impl Crc {
     }
 
     pub fn of(&self, bytes: &[u8]) -> u32 {
+        // The IEEE polynomial has a fast implementation.
         if self.polynomial == Crc::KNOWN[0] {
             crc32fast::hash(bytes)
         } else {

@@ -1,11 +1,12 @@
-//! Payload encryption. Nothing else is encrypted, and no file records whether payloads are.
+//! Payload encryption in nats-streaming-server's store. Only payloads are encrypted, and no file
+//! records whether encryption was enabled.
 //!
 //! ```text
 //! 1 (AES-256-GCM) or 2 (ChaCha20-Poly1305) | nonce: 4 random bytes, u64 counter | ciphertext | tag
 //! ```
 //!
 //! The counter is big-endian, and is reset to the channel's next sequence at each start. A store
-//! may mix both ciphers, and plaintext payloads from before the key was set.
+//! may use both ciphers, and may also hold plaintext payloads from before the key was set.
 
 use aws_lc_rs::aead::{
     AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey,
@@ -25,7 +26,7 @@ pub struct ChannelKey([LessSafeKey; 2]);
 impl ChannelKey {
     pub fn new(key: &str, channel: &str) -> ChannelKey {
         let secret = [&Sha256::digest(key)[..], b".", channel.as_bytes()].concat();
-        // The server prepends an equal number of zeros before hashing.
+        // Before hashing, nats-streaming-server prepends as many zero bytes as the secret is long.
         let key = Sha256::digest([vec![0; secret.len()], secret].concat());
         ChannelKey([&AES_256_GCM, &CHACHA20_POLY1305].map(|cipher| {
             LessSafeKey::new(UnboundKey::new(cipher, &key).expect("SHA-256 has 32 bytes"))
@@ -46,12 +47,14 @@ impl ChannelKey {
 
 /// Whether a payload looks encrypted, with a counter that is plausible for its sequence.
 pub fn seems_sealed(payload: &[u8], sequence: Sequence) -> bool {
+    // The counter follows the nonce's four random bytes.
     parts(payload).is_some_and(|(_, [_, _, _, _, counter @ ..], _)| {
         (1..=sequence.saturating_add(COUNTER_LEAD_MAX)).contains(&u64::from_be_bytes(counter))
     })
 }
 
-/// Splits a payload into the cipher's index in a [`ChannelKey`], the nonce, and the rest.
+/// Splits a payload into the cipher's index in a [`ChannelKey`], the nonce, and the ciphertext with
+/// its tag.
 fn parts(payload: &[u8]) -> Option<(usize, [u8; NONCE_LEN], &[u8])> {
     let (code @ (1 | 2), rest) = payload.split_first()? else {
         return None;

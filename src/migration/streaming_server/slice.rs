@@ -1,13 +1,13 @@
-//! A *slice* of a channel: the data file `msgs.N.dat`, whose records are messages, and its index
-//! `msgs.N.idx`:
+//! A *slice* of a nats-streaming-server channel: the data file `msgs.N.dat`, whose records are
+//! messages, and its index `msgs.N.idx`:
 //!
 //! ```text
 //! u32 version (1) | each: u64 sequence, u64 offset, u64 time, u32 size, u32 CRC-32 of these
 //! ```
 //!
-//! The index is authoritative, because a publish is acknowledged only once both files have it.
-//! After a crash, the server may leave unindexed records, and append others with the same sequences
-//! after them. Once the index ends or is corrupt, records are read sequentially.
+//! The index is authoritative, because a publish is acknowledged only once both files have its
+//! message. After a crash, the server may leave unindexed records, and later append new records
+//! that reuse their sequences. Once the index ends or is corrupt, records are read sequentially.
 
 use super::records::{BUFFER_BYTES, Crc, Flaw, Framing, HEAD_BYTES, Record, Records, VERSION};
 use std::io::{self, BufReader, ErrorKind, Read, Seek};
@@ -59,8 +59,9 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
         })
     }
 
-    /// Whether the index existed and was intact. Final once the slice has been read to its end. If
-    /// so, no publisher received an ack for the [`Rest`].
+    /// Whether the index existed and was intact. The result is only final once the slice has been
+    /// read to its end. If the index was intact, no publisher received an ack for the
+    /// [`UnreadableTail`].
     pub fn is_index_whole(&self) -> bool {
         self.is_index_whole
     }
@@ -97,8 +98,11 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
         })
     }
 
+    /// Reads the sequence, offset and size of the next index entry. Stops using the index at its
+    /// end, or at a corrupt entry.
     fn read_entry(&mut self) -> io::Result<Option<(Sequence, u64, u32)>> {
         let bytes = self.index.as_mut().map(read_array).transpose()?.flatten();
+        // An all-zero entry counts as the end of the index, not as corruption.
         let bytes = bytes.filter(|bytes| *bytes != [0; ENTRY_BYTES]);
         let entry = bytes.and_then(|bytes| self.entry_of(&bytes));
         if entry.is_none() {
@@ -123,6 +127,7 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
     }
 }
 
+/// Decodes a message, and returns it with the size that the server counts against `max_bytes`.
 fn message(record: Record<'_>) -> Result<(Delivery, u64), Flaw> {
     let message: Delivery = record.decode()?;
     let bytes = HEAD_BYTES + (record.body.len() + ENTRY_BYTES) as u64;

@@ -17,7 +17,8 @@ pub(crate) struct StreamingStore {
     pub(crate) root: PathBuf,
     pub(crate) crc: Crc,
     pub(crate) options: Streaming,
-    /// The operator supplied the options, so their limits are taken to be the old server's.
+    /// Whether the operator supplied the options. If so, their limits are assumed to be those that
+    /// nats-streaming-server ran with.
     pub(crate) are_limits_known: bool,
 }
 
@@ -99,7 +100,9 @@ impl StreamingStore {
             if !path.is_dir() || name == "lost+found" {
                 continue;
             }
-            // The old server treats every directory as a channel, and creates a `subs.dat` in it.
+            // nats-streaming-server treats every directory as a channel, and creates a `subs.dat`
+            // in it. So a JetStream store in this directory may look like a channel, and must be
+            // excluded.
             let is_store = name == STORE
                 && (directory::is_store(&path)
                     || directory::is_nats_server_store(&path).map_err(failure(&path))?);
@@ -120,7 +123,8 @@ impl StreamingStore {
     }
 }
 
-/// Reads `server.dat`, and infers the store's CRC polynomial from its checksum.
+/// Reads `server.dat`, and infers the store's CRC polynomial from its checksum. `polynomial` is
+/// tried first. The inner error describes damage, which the operator may accept.
 fn read_info(path: &Path, named: Option<u32>) -> Result<(Crc, Result<ServerInfo, String>), String> {
     let likely = Crc::new(named.unwrap_or(Crc::KNOWN[0]));
     let Some(file) = open_file(path)? else {
