@@ -123,7 +123,8 @@ impl MonitorContext {
         Ok(compact(&page.map_err(text_of)?))
     }
 
-    /// The statistics of the named accounts, or of all accounts.
+    /// The statistics of the named accounts as JSON, or of all accounts if `names` is empty.
+    /// Returns `None` if there is nothing to report, in which case no response is sent.
     ///
     /// # Errors
     /// If a shard does not respond.
@@ -167,6 +168,7 @@ impl MonitorContext {
         let scan = self.surveyor.scan().await.map_err(text_of)?;
         let mut count = 0;
         for shard in self.surveyor.shards() {
+            // Skip none and list none, since only the count is needed.
             let found = scan.subscriptions(shard, &wanted, 0, 0).await;
             count += found.map_err(text_of)?.1;
         }
@@ -214,7 +216,7 @@ impl MonitorContext {
     }
 
     /// Closes the newest clients and leaf nodes of an account that exceeds its limits, at most
-    /// `max` of each. Returns the number selected.
+    /// `max` of each. Returns the number of connections that were selected for closing.
     ///
     /// # Errors
     /// If a shard does not respond.
@@ -233,8 +235,8 @@ impl MonitorContext {
                 .await?)
     }
 
-    /// Runs `list` on every shard, and closes the newest `count` of the connections that it
-    /// returns. Returns the number selected.
+    /// Runs `list_command` on every shard, and closes the newest `count` of the connections that it
+    /// returns. Returns how many it selected.
     async fn close_newest(
         &self,
         list: Command,

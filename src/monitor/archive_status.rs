@@ -1,4 +1,5 @@
-//! The status that the archive's threads report to the monitor. *Control path.*
+//! The status that the threads of the archive (the continuous copy of streams in a bucket) report
+//! to the monitor. *Control path.*
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use trunkline_base::clock::Now;
 pub struct ArchiveStatus {
     /// When the oldest change that is not yet in the bucket was detected.
     pub behind_since: Option<Now>,
-    /// The first few streams that lag because of an error of their own, as account, name and
-    /// reason.
+    /// The first few streams that lag because of an error of their own, each as `[account, stream,
+    /// reason]`.
     pub failed_streams: Vec<[String; 3]>,
     /// The reason why uploads to the bucket are failing.
     pub unreachable: Option<String>,

@@ -127,7 +127,7 @@ impl MonitorContext {
         self.since_epoch().as_secs()
     }
 
-    /// Whether a user has dismissed the loss that this alert reports.
+    /// Whether a user has dismissed the loss of messages that this alert reports.
     pub(super) fn is_dismissed(&self, trouble: &Trouble) -> bool {
         self.trends
             .silences
@@ -166,6 +166,7 @@ impl MonitorContext {
     /// The number of leaf nodes in all accounts.
     pub fn leaf_count(&self) -> u64 {
         let state = &self.server_state;
+        // Without a `leafnodes` block there are none, so the accounts are not scanned.
         let accounts = state
             .options
             .leafnodes

@@ -26,7 +26,7 @@ pub struct Dialled<'a> {
     next_try: Option<Time>,
 }
 
-/// The enabled remotes, in configuration order.
+/// The enabled leaf node remotes, in configuration order.
 pub fn remotes(context: &MonitorContext) -> Vec<Dialled<'_>> {
     let all = context.server_state.mesh.leaf_remotes.iter();
     let remotes = all.filter(|one| !one.is_disabled).map(|one| Dialled {
@@ -36,7 +36,7 @@ pub fn remotes(context: &MonitorContext) -> Vec<Dialled<'_>> {
     remotes.collect()
 }
 
-/// The other clusters, by name.
+/// The gateways to other clusters, ordered by name.
 pub fn gateways(context: &MonitorContext) -> Vec<Dialled<'_>> {
     let all = context.server_state.mesh.gateways.iter();
     let gateways = all.map(|one| Dialled {

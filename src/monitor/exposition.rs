@@ -68,7 +68,8 @@ fn compressed(mut pieces: impl Iterator<Item = Vec<u8>>) -> impl Iterator<Item =
 fn prefers_prometheus_text(headers: &HeaderMap) -> bool {
     let quality = |names: &[&str]| quality(headers, ACCEPT, names);
     let open_metrics = quality(&["application/openmetrics-text"]);
-    // Browsers display the older format, but only offer to download OpenMetrics.
+    // Count `text/html` too. Browsers display the older format, whereas they only offer to download
+    // OpenMetrics.
     let text = quality(&["text/plain", "text/*", "text/html"]);
     let any = quality(&["*/*"]).unwrap_or(0.0);
     text.unwrap_or(any) > open_metrics.unwrap_or(any)

@@ -62,8 +62,10 @@ pub(super) fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Formats a round-trip time. Below a millisecond, it is truncated to microseconds.
+/// Formats a round-trip time. Between a microsecond and a millisecond, it is truncated to
+/// microseconds.
 pub(super) fn rtt(span: Duration) -> String {
+    // As in nats-server's display, up to one microsecond is left as it is.
     let is_short = span > Duration::from_micros(1) && span < Duration::from_millis(1);
     let shown = if is_short {
         Duration::from_micros(u64::try_from(span.as_micros()).unwrap_or(u64::MAX))

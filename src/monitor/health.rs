@@ -1,4 +1,5 @@
-//! The JetStream health rules of `/healthz`. Pure, so that the simulator can apply them too.
+//! The JetStream health rules of `/healthz`. They do no I/O, so that the simulator can apply them
+//! too.
 
 use hyper::StatusCode;
 use serde::Serialize;
@@ -47,7 +48,8 @@ impl Failure {
         }
     }
 
-    /// `names` holds the account, stream and consumer, as far as they apply.
+    /// A failure of JetStream. `names` holds the account, stream and consumer, in that order, as
+    /// far as they apply.
     pub(crate) fn of_jetstream(
         code: StatusCode,
         kind: &'static str,
@@ -84,7 +86,8 @@ pub struct HealthError {
     pub error: String,
 }
 
-/// Checks a clustered server's meta group. `Continue` leaves the verdict to [`check_streams`].
+/// Checks a clustered server's meta group. `Break` carries the verdict, where `None` means healthy.
+/// `Continue` leaves the verdict to [`check_streams`].
 pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Option<Failure>> {
     let code = StatusCode::SERVICE_UNAVAILABLE;
     // Check for a stalled disk first, because it would be the cause of any other failure.
@@ -95,8 +98,9 @@ pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Op
         );
         return ControlFlow::Break(Some(Failure::of_jetstream(code, "JETSTREAM", text, &[])));
     }
-    // A server that is standing by counts as healthy: Kubernetes replaces the pod that the founding
-    // servers are waiting for only once they are healthy.
+    // A server that is standing by, waiting for another server to found the cluster with, counts as
+    // healthy. Otherwise Kubernetes would never replace the missing server's pod, which it does
+    // only once the other pods are healthy.
     if report.is_standing_by && scope.account.is_empty() {
         return ControlFlow::Break(None);
     }

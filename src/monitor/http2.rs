@@ -1,8 +1,8 @@
 //! Serves HTTP/2 to clients that negotiate it in their TLS handshake.
 //!
-//! It limits the number of concurrent requests per connection, the size of the headers, and the
-//! time without progress. A connection is closed if it is idle for too long, or if the client stops
-//! reading.
+//! This module limits the number of concurrent requests per connection, the size of the headers,
+//! and the time without progress. A connection is closed if it is idle for too long, or if the
+//! client stops reading.
 
 use super::reply::Sending;
 use super::site::Site;

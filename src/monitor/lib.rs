@@ -6,9 +6,9 @@
 //! glommio has both, but another pinned executor would take a core from the shards.
 //!
 //! Invariants
-//! - No message passes through the monitor or waits for a page. A shard answers queries between the
-//!   steps of a turn, in bounded chunks (`shard::survey`). Only one page at a time may run a scan
-//!   that needs many chunks.
+//! - No message passes through the monitor or waits for a page. A shard answers queries from its
+//!   event loop, in bounded chunks (`shard::survey`). Only one page at a time may run a scan that
+//!   needs many chunks.
 //! - Connections, response bytes in flight, and time without progress are all limited. An invalid
 //!   request gets a 400, and an unresponsive shard results in a 503. No request causes a panic.
 //! - A field either matches nats-server's or is omitted. Pages for unsupported features are
@@ -28,7 +28,7 @@
 //! | `reply` | sends responses |
 //! | `exposition` | content negotiation for metrics |
 //! | `surveyor` | queries the shards |
-//! | `answers` | provides the pages to the services of the system account |
+//! | `system_api` | provides the pages to the services of the system account |
 //! | `totals`, `dials`, `slow_consumers` | statistics shared by several pages |
 //! | `health` | the rules of `/healthz` |
 //! | `troubles` | alerts, and the history from which they are derived |
@@ -178,8 +178,8 @@ impl Port {
     }
 }
 
-/// Starts the monitor's thread, which immediately serves `port` if there is one. `added` holds
-/// extra routes to serve.
+/// Starts the monitor's thread, which immediately serves `port` if there is one. `extra_routes` are
+/// HTTP routes to serve in addition to the monitor's own pages.
 ///
 /// # Errors
 /// If the thread cannot be spawned.
@@ -287,7 +287,7 @@ impl Running {
         });
     }
 
-    /// Updates the status of the cluster's mesh.
+    /// Updates the status of the links to other servers.
     pub fn update_mesh_status(&self, mesh: MeshStatus) {
         self.server_state
             .send_modify(|server_state| Arc::make_mut(server_state).mesh = mesh);

@@ -9,7 +9,8 @@ use super::query::Query;
 use super::reply::Refusal;
 
 /// Each page with the JSON paths of its added fields. Arrays are not path segments, `*` matches any
-/// key, and `**` any number of segments. A final segment that ends in a dot is a key prefix.
+/// key, and a leading `**` matches any number of segments. A final segment that ends in a dot is a
+/// key prefix.
 const OWN_FIELDS: &[(&str, &[&[&str]])] = &[
     ("/connz", &[&["connections", "dropped_msgs"]]),
     (
@@ -91,8 +92,8 @@ pub(super) fn for_client(
     }
 }
 
-/// Removes the fields at `places`. It works on lines and their indentation, because a page may be
-/// too large to parse into a tree.
+/// Removes the fields at `field_paths`. It works on lines and their indentation, because a page may
+/// be too large to parse into a tree.
 fn without(places: &[&[&str]], page: &[u8]) -> Vec<u8> {
     let mut kept = Vec::with_capacity(page.len());
     // The path of keys to the current line, and the indentation of each.
@@ -103,6 +104,7 @@ fn without(places: &[&[&str]], page: &[u8]) -> Vec<u8> {
         let text = line.trim_ascii_start();
         let indent = line.len() - text.len();
         let is_end = matches!(text.first(), Some(b'}' | b']'));
+        // Skip the remaining lines of a removed value, up to and including its closing bracket.
         if removed_at.is_some_and(|at| indent > at || indent == at && is_end) {
             continue;
         }
@@ -118,6 +120,7 @@ fn without(places: &[&[&str]], page: &[u8]) -> Vec<u8> {
             }
         }
         if is_end {
+            // If the last field was removed, the one before it must lose its comma.
             kept.pop_if(|last| *last == b',');
         }
         kept.extend((!kept.is_empty()).then_some(b'\n'));

@@ -15,8 +15,8 @@ pub enum PathMatch {
     Invalid,
 }
 
-/// Resolves `path`. The pages are under `base` (see [`base_path`]), and `page` looks one up by its
-/// path relative to that.
+/// Resolves `path`. The pages are under `base` (see [`base_path`]). `find_page` looks up a page by
+/// its path relative to `base`.
 pub fn resolve(path: &str, base: &str, page: impl Fn(&str) -> Option<&'static str>) -> PathMatch {
     let Some(name) = unescaped(path).filter(|_| path.starts_with('/')) else {
         return PathMatch::Invalid;

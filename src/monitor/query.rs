@@ -76,6 +76,7 @@ impl Query {
         let value = self.text(name);
         let parsed = value.parse::<u64>();
         match parsed {
+            // Unlike Rust, Go's `ParseUint` rejects a leading `+`.
             Ok(number) if !value.starts_with('+') => Ok(number),
             Err(_) if value.is_empty() => Ok(0),
             other => {
@@ -136,6 +137,7 @@ impl Page {
 /// nats-server's default page size.
 pub(super) const LIMIT_DEFAULT: usize = 1024;
 
+/// The text that Go's `strconv` uses for this kind of error.
 fn go_reason(kind: &IntErrorKind) -> &'static str {
     match kind {
         IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",

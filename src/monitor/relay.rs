@@ -1,7 +1,8 @@
-//! Renders pages for the console's port, which another thread serves. *Control path.*
+//! Renders pages on the monitor's thread, on behalf of the thread that serves the console's port.
+//! *Control path.*
 //!
-//! That thread handles HTTP, and forwards each request's path and query here, because the history
-//! and the shard queries belong to the monitor's thread.
+//! The port's thread handles HTTP, and forwards each request's path and query here, because only
+//! the monitor's thread can read the history and query the shards.
 
 use super::context::MonitorContext;
 use super::pages::{self, Route};

@@ -19,8 +19,9 @@ const SMALL_BYTES_MAX: usize = 64 * 1024;
 /// A response up to this size fits in the socket's buffers, so it frees its connection immediately
 /// even if the client reads slowly.
 const QUICK_BYTES_MAX: usize = 8 * 1024;
-/// Maximum number of larger responses in flight. The monitor has 256 connections, so the rest stay
-/// free for health checks even if many clients read large pages slowly.
+/// Maximum number of responses in flight that exceed `SOCKET_BUFFER_BYTES`. The monitor has 256
+/// connections, so the rest stay free for health checks even if many clients read large pages
+/// slowly.
 const SLOW_PAGES_MAX: usize = 192;
 
 pub const JSON: &str = "application/json";
@@ -35,9 +36,9 @@ pub const EVENTS: &str = "text/event-stream";
 
 pub(super) const NOT_LEADER: &str = "filtered response: not leader";
 
-/// The content security policy. Our pages load nothing from other sites, and it also blocks
-/// anything injected through a client's name. Any WebSocket is allowed, because the operator can
-/// change the address of the console's login.
+/// The content security policy. Our pages load nothing from other sites, so the policy forbids
+/// that, which also blocks anything injected through a client's name. Any WebSocket is allowed,
+/// because the operator can change the address of the console's login.
 const OWN_ORIGIN_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
                         connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -89,7 +90,7 @@ pub enum Refusal {
     /// The request is invalid.
     Bad(String),
     NotFound(&'static str),
-    /// The request is only for the meta leader.
+    /// Only the meta leader serves this request, and this server is not the leader.
     NotLeader,
     /// The server is temporarily unable to respond.
     Unavailable(String),

@@ -49,8 +49,8 @@ impl Site {
     }
 }
 
-/// Whether an HTTP/1.1 request has exactly one `Host` header, as required. With two, different
-/// parsers could interpret the request differently.
+/// Returns `false` for an HTTP/1.1 request without exactly one `Host` header. With two, different
+/// parsers could interpret the request differently. Other HTTP versions always pass.
 fn has_single_host<T>(request: &Request<T>) -> bool {
     request.version() != Version::HTTP_11 || request.headers().get_all(HOST).iter().count() == 1
 }

@@ -54,7 +54,9 @@ const TLS_HANDSHAKE: u8 = 22;
 /// The state that the thread receives once the shards are running.
 pub(super) struct Started {
     pub(super) server_state: watch::Receiver<Arc<ServerState>>,
+    /// An extra task to run on this thread, with access to the monitor's context.
     pub(super) companion: Option<CompanionTask>,
+    /// Page requests forwarded by the thread that serves the console's port.
     pub(super) relayed: Option<PageRequests>,
     /// `None` without JetStream.
     pub(super) history: Option<super::events::HistorySource>,
@@ -97,7 +99,8 @@ async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Rec
         super::events::start(&context, source);
     }
     site.open(Rc::clone(&context));
-    // In a cluster, another server's console may display this server.
+    // Record alerts only if something can display them. In a cluster, that may be another server's
+    // console.
     if has_port || started.relayed.is_some() || context.server_state.options.cluster.is_some() {
         tokio::task::spawn_local(super::troubles::record(Rc::clone(&context)));
     }

@@ -31,10 +31,11 @@ pub struct ServerState {
     pub unpinned: Option<String>,
     /// When the current options were read.
     pub configured_at: Now,
-    /// When the last reload was rejected, unless one has succeeded since.
+    /// When the last reload was rejected. `None` if none was, or if a later one succeeded.
     pub reload_refused_at: Option<Now>,
     /// When the configured accounts last changed.
     pub accounts_at: Now,
+    /// The handles that wake the shards.
     pub bells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
@@ -49,6 +50,7 @@ pub struct ServerState {
     pub console_url: Option<String>,
     /// The address of the route port. `None` outside a cluster.
     pub route_address: Option<SocketAddr>,
+    /// The status of the links to other servers.
     pub mesh: MeshStatus,
 }
 

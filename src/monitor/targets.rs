@@ -28,9 +28,9 @@ pub struct Escaped<R> {
 enum LinePart {
     /// A method, or the name of a header field.
     Name,
-    /// After a method and a space.
+    /// The rest of a request line, after the method and a space.
     Target,
-    /// After the name of a header field and a colon.
+    /// The value of a header field, after the colon.
     Value,
 }
 

@@ -21,7 +21,9 @@ pub struct Totals {
     pub all_received: Traffic,
     pub all_sent: Traffic,
     pub slow: ByKind,
+    /// Connections closed as stale.
     pub(super) stale: ByKind,
+    /// The number of times that reading from a publisher was paused, to slow it down.
     pub(super) pauses: u64,
     pub in_lame_duck: bool,
     pub(super) index: IndexTotals,
@@ -98,8 +100,9 @@ impl Totals {
         index.inserts += usage.inserts;
         index.removes += usage.removes;
         index.misses += usage.misses;
-        // Estimate one lookup per published message, and one per run of messages from a lane.
-        // Published runs may actually need fewer.
+        // Estimate one lookup per published message, and one per run of consecutive messages that
+        // arrived from another shard. This is an upper bound, because consecutive publishes may
+        // also share a lookup.
         index.looked_up += snapshot.routed.published.messages + tally.runs_from_lanes;
     }
 }

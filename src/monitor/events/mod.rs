@@ -1,5 +1,5 @@
-//! The history of streams: who changed what, and which unfinished work was discarded. *Control
-//! path.*
+//! The history of streams: who changed what, and which unfinished messages were discarded (*lost
+//! work*). *Control path.*
 //!
 //! ```text
 //! shards ──channel──▶ History ──▶ EventTable ──▶ console, $TRUNKLINE.HISTORY, alerts
@@ -44,13 +44,14 @@ pub const CHANNEL_CAPACITY: usize = 1 << 16;
 /// The channel is read at most this often, so that a stream that keeps discarding messages does
 /// not wake the monitor in every turn.
 const RECEIVE_EVERY: Duration = Duration::from_millis(100);
-/// The pause after writing the file: this, plus a microsecond per byte. That limits the write rate
-/// to 1 MB/s.
+/// The delay after writing the file is this interval, plus a microsecond per byte. That limits the
+/// write rate to 1 MB/s.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
-/// Delays a log line, so that it has the total of a burst and the client of a remote request.
+/// How long a log line about lost work is delayed. By then a burst has been totalled, and the
+/// client behind a request from another server is known.
 const LOG_DELAY: Duration = Duration::from_secs(1);
 const LOG_EVERY: Duration = Duration::from_secs(10);
-/// Maximum number of log lines per account within [`LOG_EVERY`].
+/// Maximum number of log lines per account within [`LOST_WORK_LOG_INTERVAL`].
 const LOG_LINES_MAX: usize = 10;
 
 /// Where the events of this server come from, and where they are stored.
@@ -69,7 +70,7 @@ pub struct History {
     /// New and extended events for the other servers, by account and id.
     unsent: RefCell<BTreeMap<(String, String), Arc<Event>>>,
     has_unsent: Notify,
-    /// The events with lost work, by account and ID, and the amount that has not been logged yet.
+    /// The amount of lost work that has not been logged yet, by account and event id.
     unlogged: RefCell<BTreeMap<String, BTreeMap<String, u64>>>,
     has_unlogged: Notify,
     is_unsaved: Cell<bool>,

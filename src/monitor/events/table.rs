@@ -1,13 +1,14 @@
-//! The bounded set of history events. Pure.
+//! The bounded set of history events. No I/O.
 //!
 //! Each event has a [`Class`], and only displaces events of its own class. So neither the churn of
-//! consumers nor a limit that keeps dropping messages can push out the change that caused it.
+//! consumers nor a limit that keeps dropping messages can push out the stream update that caused
+//! the churn or the drops.
 //!
 //! Invariants
 //! - A stream has at most [`STREAM_EVENTS_MAX`] events per class, sorted by time.
 //! - An account has at most [`CLASS_BYTES_MAX`] per class, and all accounts together have
-//!   [`TOTAL_BYTES_MAX`]. At that limit the largest class loses its oldest event, so no account
-//!   can erase the history of a smaller one.
+//!   [`TOTAL_BYTES_MAX`]. At that limit the largest class loses its oldest event, so no account can
+//!   erase the history of a smaller one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,10 +31,12 @@ const DIGEST_PERIOD: Duration = Duration::from_secs(6 * 3600);
 enum Class {
     /// The creation and the updates of a stream.
     Change,
-    /// The deletion of a stream, and the requests, expiries and failures that lost work.
+    /// The deletion of a stream, and the requests, expiries and failures that discarded unfinished
+    /// messages.
     Loss,
     /// Work that the server dropped without a request.
     Discard,
+    /// Everything else.
     Routine,
 }
 
@@ -57,7 +60,8 @@ pub fn is_major(event: &Event) -> bool {
     match Class::of(event) {
         Class::Change | Class::Loss => true,
         Class::Discard => !event.intended,
-        // An application that deletes objects or keys purges all the time.
+        // Only a single purge is major. An application that deletes objects or keys purges all the
+        // time.
         Class::Routine => event.action == Action::Purged && event.count == 1,
     }
 }
@@ -102,7 +106,8 @@ fn period(event: &Event) -> u64 {
 }
 
 impl Partition {
-    /// Edits the events of a stream, and restores the invariants.
+    /// Applies `edit` to the events of a stream, and updates `oldest` and `bytes`. `edit` returns
+    /// the events that it removed.
     fn edit(&mut self, stream: &str, edit: impl FnOnce(&mut Vec<Arc<Event>>) -> Vec<Arc<Event>>) {
         let mut events = self.streams.remove(stream).unwrap_or_default();
         if let Some(first) = events.first() {

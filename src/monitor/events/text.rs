@@ -1,4 +1,4 @@
-//! Describes history events in words. Pure.
+//! Describes history events in words. No I/O.
 
 use serde_json::{Value, json};
 use trunkline_jetstream::history::{Action, Actor, Event};
@@ -68,7 +68,8 @@ pub(super) fn plural(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// An event with its summary. Without `with_client`, it does not name the requester.
+/// An event as JSON, with its summary added. The requester is included only if `with_client` is
+/// set.
 pub fn public_json(event: &Event, with_client: bool) -> Value {
     let mut row = json!(event);
     row["summary"] = summary(event).into();
@@ -96,6 +97,7 @@ pub(super) fn log_line(event: &Event, count: u64) -> String {
 }
 
 fn describe(actor: &Actor) -> String {
+    // There is no connection id if the client is not known to this server.
     if actor.cid == 0 {
         return format!("a remote client of account {:?}", actor.account);
     }

@@ -15,8 +15,8 @@ use trunkline_routing::links::{Family, LinkKind};
 use trunkline_shards::session::route::RouteRecord;
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord};
 
-/// The only interest mode that Trunkline has. nats-server reports the threshold for switching to it
-/// even when it is already in use.
+/// The only interest mode that Trunkline has. `INTEREST_ONLY_THRESHOLD` is shown only because
+/// nats-server reports its threshold for switching to this mode, even once it has switched.
 const INTEREST_MODE: &str = "Interest-Only";
 const INTEREST_ONLY_THRESHOLD: u32 = 1000;
 
@@ -28,6 +28,8 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     let account = state.accounts.named(account_name.as_bytes());
     let account = account.filter(|_| !account_name.is_empty());
     let detail = match subscriptions {
+        // Accounts are listed only if `acc_name` names an existing one, or if `accs` asks for all
+        // of them.
         _ if account.is_none() && !(with_accounts && account_name.is_empty()) => EdgeDetail::None,
         Subscriptions::None => EdgeDetail::Counted,
         Subscriptions::Subjects | Subscriptions::Detail => EdgeDetail::Listed,
@@ -42,6 +44,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         };
         edges = context.surveyor.scan().await?.edges(wanted).await?;
     }
+    // An empty `gw_name` selects all gateways.
     let is_wanted = |name: &str| ["", name].contains(&query.text("gw_name"));
     let mut page = Gatewayz {
         server_id: &state.info.server_id,

@@ -56,6 +56,7 @@ struct Check {
 
 impl Check {
     fn read(query: &Query) -> Result<Check, Refusal> {
+        // `|` does not short-circuit, so both parameters are validated.
         let enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
         let server_only = query.boolean("js-server-only")?;
         Ok(Check {
@@ -100,11 +101,12 @@ async fn run_checks(
 
 /// Whether the JetStream checks pass. Unlike the page, this logs nothing.
 pub(super) async fn streams_are_healthy(context: &MonitorContext) -> Result<bool, Refusal> {
+    // Empty names select all streams, and `false` checks more than the meta group.
     Ok(jetstream(context, [""; 3], false).await?.is_none())
 }
 
-/// The failure, if clients cannot connect because the server is in lame duck mode or a shard is not
-/// responding.
+/// Returns a failure if clients cannot connect because the server is in lame duck mode or a shard
+/// is not responding.
 async fn readiness(context: &MonitorContext) -> Option<Failure> {
     let failed = |what: &str| Some(not_ready(what));
     match context.surveyor.counts().await {
@@ -120,8 +122,9 @@ fn not_ready(what: &str) -> Failure {
     Failure::new(StatusCode::INTERNAL_SERVER_ERROR, "CONNECTION", text)
 }
 
-/// The failure, if the cluster's mesh is incomplete. This is checked only on request, because a
-/// server that has lost a peer still serves its clients and must not be restarted for that.
+/// Returns a failure if the cluster's mesh (its set of routes) is incomplete. This is checked only
+/// on request, because a server that has lost a peer still serves its clients and must not be
+/// restarted for that.
 fn mesh(context: &MonitorContext) -> Option<Failure> {
     let status = &context.server_state.mesh;
     let text = match (status.unreachable.as_slice(), status.links_missing) {
@@ -136,7 +139,8 @@ fn mesh(context: &MonitorContext) -> Option<Failure> {
     ))
 }
 
-/// Checks the meta group, if the server is clustered, and then the streams.
+/// Checks the meta group, if the server is clustered, and then the streams. `names` holds the
+/// account, stream and consumer to check. An empty name selects all.
 async fn jetstream(
     context: &MonitorContext,
     names: [&str; 3],

@@ -44,6 +44,7 @@ const LINKS_OF_STREAMING: &[(&str, &str)] = &[
 pub(super) fn page(context: &MonitorContext) -> Reply {
     let mut links = String::new();
     let streaming = context.server_state.options.streaming.iter();
+    // The streaming links are listed only if NATS Streaming is configured.
     for (title, path) in LINKS
         .iter()
         .chain(streaming.flat_map(|_| LINKS_OF_STREAMING))

@@ -262,7 +262,8 @@ impl JetstreamVarz {
         })
     }
 
-    /// The version sent to other servers, without the local store directory.
+    /// Reduces this section for the statistics that are sent to other servers, omitting the local
+    /// store directory. Returns `None` without JetStream.
     pub(super) fn for_peers(mut self, server: &str) -> Option<JetstreamVarz> {
         self.config.as_mut()?.store_dir.clear();
         if let Some(meta) = &mut self.meta {
@@ -453,7 +454,7 @@ impl<'a> AccountDetail<'a> {
         let limits = context.server_state.accounts.get(id);
         let limits = limits.and_then(|account| account.jetstream);
         // nats-server reports the account's limits in the `reserved_*` fields: the maximum integer
-        // if there is no limit, and 0 with tiers.
+        // if there is no limit, and 0 if the account's limits are tiered.
         let shown = |limit: Option<i64>| {
             if limits.is_some_and(|it| it.is_tier) {
                 0
@@ -544,7 +545,7 @@ pub(super) struct StreamDetail {
     consumer_ledgers: BTreeMap<String, Box<ConsumerLedger>>,
 }
 
-/// The list of a stream's losses.
+/// The ranges of sequences that a stream has lost.
 #[derive(Debug, Serialize)]
 struct LossesDetail {
     /// The total number of lost sequences, including losses that no longer fit in the list.
@@ -616,6 +617,7 @@ fn most_severe_troubles(
             let named = one.clone().of(account, &stream.config.name, consumer);
             !silences.cover(&named, context.unix_seconds())
         });
+        // The most severe level sorts first.
         Some((
             consumer.to_owned(),
             all.into_iter().min_by_key(|one| one.level)?,

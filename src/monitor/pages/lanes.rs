@@ -1,7 +1,8 @@
-//! `/ipqueuesz`: the lanes between the shards. nats-server shows its internal queues here.
+//! `/ipqueuesz`: the lanes, which are the queues between the shards. nats-server shows its internal
+//! queues here.
 //!
-//! `pending` counts the parcels on a lane. `in_progress` counts those that wait at the sending
-//! shard because the lane is full.
+//! `pending` counts the parcels (batches of messages) on a lane. `in_progress` counts those that
+//! wait at the sending shard because the lane is full.
 
 use crate::context::MonitorContext;
 use crate::go_json::pretty;

@@ -89,6 +89,7 @@ impl<'a> LeafEntry<'a> {
         LeafEntry {
             id: facts.link.number.0,
             name: &facts.server_name,
+            // A link's kind names the remote end, so a link to a hub makes this server the spoke.
             is_spoke: facts.kind() == LinkKind::Hub,
             is_isolated: edge.is_some_and(|edge| edge.is_isolated),
             account: facts.share.pinned_account().unwrap_or_default(),

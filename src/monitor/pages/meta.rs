@@ -1,5 +1,6 @@
-//! The meta group (our *catalog*) as shown by `meta_cluster` in `/jsz`, and by `meta` in `/varz`
-//! and the server statistics. Field names, order and omissions match nats-server's.
+//! The JetStream meta group (called the *catalog* in this code) as shown by `meta_cluster` in
+//! `/jsz`, and by `meta` in `/varz` and the server statistics. Field names, order and omissions
+//! match nats-server's.
 
 use serde::Serialize;
 use trunkline_jetstream::api::PeerInfo;
@@ -30,7 +31,8 @@ pub(super) struct Meta {
     snapshot: Snapshot,
 }
 
-/// The log entries held in memory. The meta group takes no snapshots, so `last_time` is zero.
+/// nats-server's snapshot statistics, filled with the log entries held in memory. The meta group
+/// takes no snapshots, so `last_time` is zero.
 #[derive(Debug, Serialize)]
 struct Snapshot {
     pending_entries: u64,
@@ -66,7 +68,8 @@ impl Meta {
         self.leader == server
     }
 
-    /// In the server statistics, only the leader reports the cluster's name and lists its servers.
+    /// Unless `server` is the leader, replaces the cluster's name with the meta group's, and drops
+    /// the list of servers. In the server statistics, only the leader reports those.
     pub(super) fn shorten_unless_led_by(&mut self, server: &str) {
         if !self.is_led_by(server) {
             GROUP.clone_into(&mut self.name);

@@ -136,7 +136,7 @@ pub(super) async fn page(
     Ok(reply)
 }
 
-/// Wraps a page that was rendered without querying the shards in a ready future.
+/// Wraps a page in a ready future. For pages that are rendered without querying the shards.
 pub fn done<'a>(page: Result<Reply, Refusal>) -> PageFuture<'a> {
     Box::pin(ready(page))
 }

@@ -1,5 +1,5 @@
 //! `/stacksz` and `/debug/vars`: process internals. nats-server shows Go runtime statistics here.
-//! Trunkline's answer the same questions: what the threads and shards are doing, and where the
+//! Trunkline's pages show the equivalent: what the threads and shards are doing, and where the
 //! memory goes.
 
 use crate::context::MonitorContext;
@@ -16,7 +16,7 @@ pub(super) fn threads() -> Reply {
 pub(super) async fn vars(context: &MonitorContext) -> Result<Reply, Refusal> {
     let shards = context.surveyor.counts().await?;
     let page = Vars {
-        // Omit the arguments, which may contain passwords.
+        // Show only the program's name. Its arguments may contain passwords.
         cmdline: [usage::program()],
         memstats: Memory {
             resident: usage::resident_bytes(),
@@ -62,6 +62,7 @@ struct Vars {
 #[derive(Debug, Serialize)]
 struct Memory {
     resident: u64,
+    /// The peak of `resident`.
     resident_most: u64,
     mapped: u64,
     locked: u64,
@@ -76,6 +77,7 @@ struct Shard {
     turns: u64,
     busy_seconds: f64,
     spins: u64,
+    /// The number of busy-polls during which work arrived.
     spins_paid: u64,
     parks: u64,
     reads: u64,

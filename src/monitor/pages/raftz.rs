@@ -1,8 +1,8 @@
 //! `/raftz`: the Raft groups of one account on this server. Field names, order and omissions match
 //! nats-server's (`monitor.go`).
 //!
-//! The meta group belongs to the system account, which is the default. Consumers are part of their
-//! stream's group.
+//! The meta group belongs to the system account, which is the default for the `acc` parameter.
+//! Consumers are part of their stream's group.
 
 use super::meta::{entries, quorum};
 use crate::context::MonitorContext;
@@ -52,7 +52,8 @@ struct Group {
     applied: u64,
     #[serde(skip_serializing_if = "is_default")]
     catching_up: bool,
-    /// A Trunkline extension: whether the group is quiescent.
+    /// A Trunkline extension: whether the group is quiescent: all members have all entries, so it
+    /// sends no heartbeats.
     #[serde(skip_serializing_if = "is_default")]
     resting: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -67,12 +68,13 @@ struct Group {
     pindex: u64,
     system_account: bool,
     traffic_account: String,
-    /// Always 0. A group has no queues, because its shard handles each frame immediately.
+    /// The four `ipq_*` queue lengths are always 0. A group has no queues, because its shard
+    /// handles each Raft message immediately.
     ipq_proposal_len: usize,
     ipq_entry_len: usize,
     ipq_resp_len: usize,
     ipq_apply_len: usize,
-    /// The entries in memory.
+    /// The log entries in memory, in the format of a stream's state.
     wal: StreamState,
     peers: BTreeMap<String, Peer>,
 }

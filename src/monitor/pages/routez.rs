@@ -79,8 +79,8 @@ struct RouteEntry<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     account: Option<&'a str>,
     compression: &'static str,
-    /// Trunkline extensions: the link's shard, the messages dropped because it was full, and the
-    /// remote server's version.
+    /// This and the following fields are Trunkline extensions: the link's shard, the messages
+    /// dropped because the link was full, and the remote server's version.
     shard: u8,
     dropped_msgs: u64,
     remote_version: String,

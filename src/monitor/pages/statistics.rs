@@ -49,7 +49,7 @@ pub(crate) struct Statistics {
     gomaxprocs: usize,
 }
 
-/// One link to another server.
+/// The statistics of one route.
 #[derive(Debug, Serialize)]
 struct RouteStatistics {
     rid: u64,
@@ -136,6 +136,7 @@ pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, R
         jetstream: JetstreamVarz::new(context)
             .await?
             .for_peers(&context.server_state.info.server_name),
+        // The number of shards stands in for Go's `GOMAXPROCS`.
         gomaxprocs: counts.len(),
     })
 }

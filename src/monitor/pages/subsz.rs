@@ -27,6 +27,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     let account = context.account_named(name).map(|(id, _)| id);
     let is_known = name.is_empty() || account.is_some();
     let stats = match account {
+        // No account was requested, so report on the whole server.
         None if is_known => Totals::of(&context.surveyor.counts().await?).index.into(),
         None => SublistStats::default(),
         Some(account) => {
@@ -118,7 +119,7 @@ pub struct SubscriptionDetail<'a> {
 }
 
 impl<'a> SubscriptionDetail<'a> {
-    /// An entry without the account, for a connection's list, which already names it.
+    /// An entry without the account, for a connection's list, which already names the account.
     pub(super) fn bare(record: &SubscriptionRecord) -> SubscriptionDetail<'a> {
         SubscriptionDetail {
             account: "",

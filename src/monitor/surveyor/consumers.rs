@@ -31,7 +31,8 @@ impl Scan<'_> {
         })
     }
 
-    /// The local consumers that deliver to a client with these inboxes, as `[stream, consumer]`.
+    /// Finds the consumers on this server that deliver to a client with these inboxes. Each result
+    /// is `[stream, consumer]`.
     pub async fn consumers_of_client(
         &self,
         account: AccountId,
@@ -58,8 +59,8 @@ impl Scan<'_> {
         Ok(all)
     }
 
-    /// For each `[stream, subject]` pair on one shard, what the stream stores for that subject, in
-    /// the same order.
+    /// Looks up what a stream on `shard` stores for a subject, for each `[stream, subject]` pair.
+    /// The results are in the order of `pairs`.
     pub(crate) async fn stored_subjects(
         &self,
         shard: ShardId,

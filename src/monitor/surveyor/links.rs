@@ -43,6 +43,8 @@ impl Surveyor {
         if self.links().await?.iter().any(is_missed) {
             ends = self.begin_flushes().await?;
         }
+        // A link without a target yields `None`, which is less than any `Some`, so it counts as
+        // flushed.
         let is_behind = |one: &RouteRecord| ends.get(&one.facts.link.number) > Some(&one.flushed);
         while self.links().await?.iter().any(is_behind) {
             sleep(FLUSH_CHECKED_EVERY).await;
@@ -63,8 +65,8 @@ impl Surveyor {
 }
 
 impl Surveyor {
-    /// The leaf node or gateway links, oldest first. `check` is called on each record, and can
-    /// abort the query.
+    /// The edges (leaf node or gateway links), oldest first. `check` is called on each record, and
+    /// can abort the query.
     pub(crate) async fn edges(
         &self,
         wanted: EdgeFilter,
@@ -105,7 +107,8 @@ impl Scan<'_> {
         self.surveyor.edges(wanted, check).await
     }
 
-    /// The remote subscriptions of a link, in no particular order. Empty if the link has closed.
+    /// The subscriptions that the other server has sent over a link, in no particular order. Empty
+    /// if the link has closed.
     pub(crate) async fn remote_subscriptions(
         &self,
         link: Link,
@@ -127,7 +130,8 @@ impl Scan<'_> {
     }
 }
 
-/// Appends a record, merging it into the previous one if a link spans two pages.
+/// Appends a record. If it continues the previous record, because a link spans two pages, the two
+/// are merged.
 fn add(edge: EdgeRecord, all: &mut Vec<EdgeRecord>) {
     match all.last_mut() {
         Some(last) if last.link.facts.link == edge.link.facts.link => last.extend(edge),
@@ -135,8 +139,8 @@ fn add(edge: EdgeRecord, all: &mut Vec<EdgeRecord>) {
     }
 }
 
-/// Sorts records by link number and removes duplicates. For a link that has migrated, the first
-/// record is kept.
+/// Sorts records by link number and removes duplicates. A link that migrated between shards may
+/// occur twice. Its first record is kept.
 fn sort_and_dedup_links<T>(all: &mut Vec<T>, record: impl Fn(&T) -> &RouteRecord) {
     all.sort_cold_by_key(|one| record(one).facts.link.number);
     all.dedup_by_key(|one| record(one).facts.link.number);

@@ -1,9 +1,9 @@
 //! Queries the shards and combines their responses.
 //!
 //! Invariants
-//! - Pages that need many queries (*scans*) run one at a time, with at most one query in flight per
-//!   shard. They queue here rather than at the shards.
-//! - A cancelled page leaves nothing behind: shards keep no cursors, and late responses are
+//! - A *scan* is a series of queries for one HTTP request. Scans run one at a time, with at most
+//!   one query in flight per shard. They queue here rather than at the shards.
+//! - A cancelled request leaves nothing behind: shards keep no cursors, and late responses are
 //!   dropped.
 
 mod consumers;
@@ -62,6 +62,7 @@ pub struct Surveyor {
 pub struct ShardCounts {
     pub(super) shard: ShardId,
     pub counts: Counts,
+    /// The statistics of the shard's event loop.
     pub pulse: PumpStats,
 }
 
@@ -178,7 +179,7 @@ impl Surveyor {
         let survey_request = SurveyRequest {
             survey_query,
             reply: Box::new(move |piece, pulse| {
-                // The page may have been cancelled.
+                // The HTTP request may have been cancelled.
                 let _ = sender.send((piece, pulse.clone()));
             }),
         };
@@ -284,15 +285,17 @@ impl AccountTotals {
     }
 }
 
-/// Detects connections that closed during a scan. A scan spans several turns of a shard, so such a
-/// connection may be missing from both the closed and the open totals.
+/// Detects connections that closed during a scan. A scan first reads the totals of closed
+/// connections, by account, and then the open connections, by slot. A connection that closes in
+/// between is missing from both. Each shard numbers its connections as they close, and each page of
+/// results carries the next close sequence number.
 #[derive(Debug, Default)]
 struct ClosedDuringScan {
-    /// For each page of accounts, the close sequence number below which it includes closed
-    /// connections.
+    /// For each page of accounts, the next close sequence number. The page's totals include the
+    /// connections with lower numbers.
     counted: Vec<u64>,
-    /// For each page of slots, the close sequence number below which connections had already
-    /// closed.
+    /// For each page of slots, the next close sequence number. Connections with lower numbers were
+    /// no longer open.
     scanned: Vec<u64>,
 }
 
@@ -455,6 +458,7 @@ impl Scan<'_> {
                 .ask(shard, SurveyQuery::Failures { after, now })
                 .await?
             {
+                // Only a full page can be followed by another.
                 after = (rows.get(SURVEYED_FAILURES - 1)).map(|(key, _)| Box::new(key.clone()));
                 all.extend(rows);
                 if after.is_none() {

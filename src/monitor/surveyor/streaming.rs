@@ -8,7 +8,8 @@ use trunkline_base::limits::SURVEYED_RECORDS;
 use trunkline_shards::shard::survey::{SurveyPage, SurveyQuery};
 use trunkline_stan::report::{ClientReport, Counts};
 
-/// The location and counters of the NATS Streaming adapter.
+/// The location and counters of the adapter, which is the part of the server that serves NATS
+/// Streaming clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Adapter {
     shard: ShardId,
@@ -48,6 +49,7 @@ impl Scan<'_> {
             let query = SurveyQuery::StreamingClients { account, after };
             let page = self.surveyor.ask(adapter.shard, query).await?;
             if let SurveyPage::StreamingClients(clients) = page {
+                // Only a full page can be followed by another.
                 let last = clients.get(SURVEYED_RECORDS - 1);
                 let next = last.map(|last| last.id.as_str().into());
                 let flow = clients.into_iter().try_for_each(&mut visit);

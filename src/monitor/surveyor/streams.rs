@@ -33,7 +33,8 @@ pub struct StreamsOfAccount {
 impl Surveyor {
     /// Makes the shards perform the next step of deleting all streams of an account.
     pub(crate) async fn purge_some(&self, account: Arc<str>) -> Result<Purging, Refusal> {
-        // Start with the front: once it is done, every host has started its deletions.
+        // Start with the shard of the frontend, which handles the account's API requests. Once it
+        // is done, every host (the account's JetStream on one shard) has started its deletions.
         let front = front_shard_of(&account, self.shards().count());
         let others = self.shards().filter(|shard| *shard != front);
         let mut all = Purging::Done;
@@ -47,8 +48,8 @@ impl Surveyor {
     }
 }
 
-/// Maximum number of attempts at a scan. It is retried if streams migrate meanwhile, because they
-/// could be missed or counted twice. The last attempt is used regardless.
+/// Maximum number of attempts at a scan. A scan is retried if streams migrate between shards
+/// meanwhile, because they could be missed or counted twice. The last attempt is used regardless.
 const ATTEMPTS: usize = 8;
 
 impl Scan<'_> {
@@ -63,6 +64,7 @@ impl Scan<'_> {
         for _ in 1..ATTEMPTS {
             let shards = self.totals_once().await?;
             let all: StreamTotals = shards.iter().sum();
+            // Every stream that left a shard has arrived at another, so the totals are consistent.
             if all.moved_here == all.moved_away {
                 return Ok(shards);
             }
@@ -95,6 +97,7 @@ impl Scan<'_> {
         for _ in 1..ATTEMPTS {
             let streams = self.streams_once().await?;
             let after = self.stream_totals().await?;
+            // No migration was in progress at any time during the scan.
             if before.moved_here == after.moved_away {
                 return Ok(streams);
             }
@@ -157,6 +160,7 @@ impl Scan<'_> {
         all.sort_cold_by(|one, other| {
             (&one.account, &one.first).cmp(&(&other.account, &other.first))
         });
+        // Merge the shards' entries into one per account, summing their counts.
         all.dedup_by(|later, kept| {
             let is_same = later.account == kept.account;
             kept.count += if is_same { later.count } else { 0 };
@@ -218,6 +222,7 @@ impl Scan<'_> {
                 }
             }
         }
+        // A stream that has consumers but yielded none may have migrated, so query it separately.
         for (name, shard) in consumed {
             if !all.contains_key(name) {
                 all.insert(name.clone(), self.consumers(shard, account, name).await?);

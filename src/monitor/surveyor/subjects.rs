@@ -19,7 +19,8 @@ pub struct Level {
     branches: HashMap<Box<[u8]>, Branch>,
     /// The number of subscriptions whose tokens are not listed.
     pub left_out: usize,
-    /// A sample of the subscriptions to the prefix itself. `ending_here` is their total number.
+    /// A sample of the subscriptions to the prefix itself. `exact_match_count` is their total
+    /// number.
     pub here: Vec<SubscriptionRecord>,
     pub ending_here: usize,
 }
@@ -49,7 +50,7 @@ impl Level {
 }
 
 impl Scan<'_> {
-    /// Collects one level.
+    /// Collects the tokens that follow `prefix` in the subscriptions of all shards.
     pub async fn subjects(&self, below: Below) -> Result<Level, Refusal> {
         let below = Arc::new(below);
         let mut level = Level::default();

@@ -1,7 +1,7 @@
 //! The usage of each account limit, and alerts for limits that are nearly reached.
 //!
 //! Connections and leaf nodes are counted across all servers. For streams, a clustered server sees
-//! only those in its own census, so the console sums these numbers.
+//! only those in its own snapshot, so the console sums the usage of all servers.
 
 use super::census::Census;
 use super::rules::{Trouble, near, percent};
@@ -62,6 +62,7 @@ impl Limit {
             Limit::Files => jetstream?.max_storage,
             Limit::Memory => jetstream?.max_memory,
         };
+        // A negative value means unlimited.
         u64::try_from(most).ok()
     }
 }
@@ -70,12 +71,12 @@ impl Limit {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stored {
     pub streams: u64,
-    /// The consumer count of the stream with the most, because the limit applies per stream.
+    /// The highest consumer count of any one stream, because the limit applies per stream.
     pub consumers: u64,
     /// This and `memory_bytes` count every replica.
     pub file_bytes: u64,
     pub memory_bytes: u64,
-    /// Counts each stream once, regardless of replicas.
+    /// The stored bytes, counting each stream once, regardless of replicas.
     pub bytes: u64,
 }
 
@@ -128,8 +129,8 @@ pub(crate) fn percents<'a>(
 }
 
 /// Alerts for connection and storage limits that are nearly reached. It is normal for an account to
-/// use exactly its quota of streams, consumers or leaf nodes, so those raise an alert only when one
-/// more is rejected.
+/// use exactly its quota of streams, consumers or leaf nodes, so those limits raise an alert only
+/// when an attempt to exceed them is rejected.
 pub(super) fn troubles(context: &MonitorContext, census: &Census) -> Vec<Trouble> {
     let troubles = percents(context, census).into_iter();
     let troubles = troubles.filter_map(|(account, limit, used)| {

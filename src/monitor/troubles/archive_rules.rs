@@ -1,10 +1,11 @@
-//! Alerts for the archive. None of them fails `/healthz`.
+//! Alerts for the archive, which is the continuous copy of the streams in a bucket. None of the
+//! alerts fails `/healthz`.
 
 use super::rules::Trouble;
 use crate::context::MonitorContext;
 use std::time::Duration;
 
-/// The archive may lag by this much, plus two intervals, before an alert is raised.
+/// The archive may lag by this much, plus two upload intervals, before an alert is raised.
 const LAG_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn of_archive(context: &MonitorContext) -> Vec<Trouble> {

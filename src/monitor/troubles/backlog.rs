@@ -1,5 +1,5 @@
 //! Detects a steadily growing consumer backlog, and estimates when it will hit a stream limit.
-//! Pure.
+//! Performs no I/O.
 
 use super::rules::Trouble;
 use crate::go_json::uptime;
@@ -19,7 +19,7 @@ const NEAR: Duration = Duration::from_secs(3600);
 /// How much further a consumer's backlog can grow before it hits a stream limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Headroom {
-    /// The number of messages until the nearest size limit, with that limit's key.
+    /// The number of messages until the nearest size limit, with that limit's configuration key.
     messages: Option<(u64, &'static str)>,
     /// The time until the oldest message in the backlog reaches `max_age`.
     time: Option<Duration>,
@@ -46,6 +46,7 @@ impl Headroom {
 /// Returns an alert if the backlog is growing steadily. `trend` holds `[Unix seconds, backlog]`
 /// samples.
 pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Headroom) -> Option<Trouble> {
+    // Going back from the newest sample, count the consecutive steps in which the backlog grew.
     let pairs = trend.iter().rev().zip(trend.iter().rev().skip(1));
     let rises = pairs.take_while(|(later, earlier)| later[0] > earlier[0] && later[1] > earlier[1]);
     let rises = rises.count();

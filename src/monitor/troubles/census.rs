@@ -1,8 +1,8 @@
-//! The *census*: a cached snapshot of this server's streams and consumers, with their alerts.
+//! A cached snapshot of this server's streams and consumers, with their alerts.
 //!
-//! The cost of a census is proportional to their number, so the interval between two grows with it.
-//! In a cluster, a stream is counted by its leader or, if it has none, by the first of its servers
-//! that is up.
+//! The cost of a snapshot is proportional to the number of streams and consumers, so the interval
+//! between snapshots grows with that number. In a cluster, a stream is counted by its leader or, if
+//! it has none, by the first of its servers that is up.
 
 use super::backlog::{self, Headroom};
 use super::event_rules;
@@ -28,11 +28,11 @@ use trunkline_jetstream::consumer::config::dead_letter_subject;
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::ledger::Attempt;
 
-/// How long a census is reused for a console: `CACHE_TTL`, plus `CACHE_TTL_PER_ASSET` per stream
+/// How long a snapshot is reused for a console: `CACHE_TTL`, plus `CACHE_TTL_PER_ASSET` per stream
 /// and consumer.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const CACHE_TTL_PER_ASSET: Duration = Duration::from_millis(4);
-/// The base interval when no console is open, and the census only feeds the trends.
+/// The base interval when no console is open, and the snapshot only feeds the trends.
 const BACKGROUND_EVERY: Duration = Duration::from_secs(30);
 /// The number of samples in a trend, and the minimum interval between them.
 const TREND_POINTS: usize = 60;
@@ -40,7 +40,7 @@ const TREND_STEP: Duration = Duration::from_secs(9);
 /// Maximum number of a stream's subjects that a list shows and includes in text searches.
 const SUBJECTS_SHOWN: usize = 8;
 
-/// How stale a census may be.
+/// How stale a snapshot may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
     Background,
@@ -55,7 +55,8 @@ pub struct Census {
     pub streams: Vec<Row<Stream>>,
     pub consumers: Vec<Row<Consumer>>,
     pub letters: Vec<Letters>,
-    /// The alerts that are not attached to a row: for offline streams, dead letters and ledgers.
+    /// The alerts that are not attached to a row: for offline streams, dead letters and ledgers
+    /// (the records of a stream's or consumer's lost work).
     pub(super) troubles: Vec<Trouble>,
     /// The row keys of the consumers whose ledgers record lost work.
     losing: BTreeSet<String>,
@@ -65,7 +66,7 @@ pub struct Census {
 
 #[derive(Debug)]
 pub struct Row<T> {
-    /// The row's own name, followed by those of its parents. See `row_key`.
+    /// The name of the stream or consumer, followed by the names of its parents. See `row_key`.
     pub key: String,
     /// The lowercase text that searches match against.
     pub text: String,
@@ -93,13 +94,14 @@ pub struct Stream {
     pub(super) last_seq: u64,
     /// The percentage used of the stream's nearest limit.
     pub full: Option<u64>,
-    /// New messages per second since the previous census.
+    /// New messages per second since the previous snapshot.
     pub rate: Option<u64>,
     pub consumers: usize,
     /// The lag of the slowest consumer.
     pub lag: u64,
     pub(super) replicas: i64,
     leader: String,
+    // The stream's recent failure ratios.
     #[serde(skip)]
     shares: StreamShares,
     #[serde(skip)]
@@ -121,8 +123,10 @@ pub struct Consumer {
     pub dead_letter_subject: Option<String>,
     /// Samples of the consumer's lag, as `[Unix seconds, messages]`.
     trend: VecDeque<[u32; 2]>,
+    // How much further the backlog can grow before it hits a stream limit.
     #[serde(skip)]
     room: Option<Headroom>,
+    // The consumer's recent failure ratios.
     #[serde(skip)]
     shares: ConsumerShares,
     pub trouble: Option<Trouble>,
@@ -140,7 +144,7 @@ fn by_key<T>(rows: &[Row<T>]) -> HashMap<&str, &T> {
     rows.iter().map(|row| (&*row.key, &row.shown)).collect()
 }
 
-/// Whether a stream of this name is a bucket or an object store.
+/// Whether a stream of this name is a key-value bucket or an object store.
 pub fn is_store(stream: &str) -> bool {
     stream.starts_with("KV_") || stream.starts_with("OBJ_")
 }
@@ -243,7 +247,7 @@ impl Consumer {
     }
 }
 
-/// Returns the cached census, or takes a new one if it is too old for `urgency`.
+/// Returns the cached snapshot, or takes a new one if it is too old for `freshness`.
 pub async fn take(context: &MonitorContext, urgency: Freshness) -> Result<Rc<Census>, Refusal> {
     let mut last = context.trends.census.lock().await;
     let is_due = last
@@ -319,6 +323,7 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
                 own.iter_mut()
                     .for_each(|one| one.shown.trouble.clone_from(&trouble));
             }
+            // Also show the stream's alert on the consumer that it names as overtaken.
             for trouble in &found {
                 for one in own
                     .iter_mut()
@@ -338,6 +343,7 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
             census.streams.push(row);
             census.consumers.extend(own);
         }
+        // Make the account's rows searchable by its tag too.
         let tag = context.account_tag(id);
         if tag != account {
             let streams = census.streams[first_rows.0..]
@@ -384,6 +390,8 @@ fn lost_work(account: &str, info: &StreamInfo, consumers: &[ConsumerInfo]) -> Ve
     all
 }
 
+/// Whether this server counts the stream. Without a leader, the live server whose name sorts first
+/// does.
 fn is_counted_here(context: &MonitorContext, info: &StreamInfo) -> bool {
     let state = &context.server_state;
     let own = &context.server_state.info.server_name;
@@ -480,7 +488,7 @@ impl Census {
                 && self.losing.contains(&row_key(account, stream, consumer))
     }
 
-    /// Whether nearly all attempts of this kind fail in the stream that `whom` names.
+    /// Whether nearly all attempts of this kind fail in the stream that `scope` names.
     pub(super) fn is_failing(&self, whom: &AffectedParty, attempt: Attempt) -> bool {
         let mut streams = self.streams.iter().map(|row| &row.shown);
         let stream = streams.find(|one| one.name == whom.stream && one.account == whom.account);
@@ -511,8 +519,8 @@ impl Census {
         }
     }
 
-    /// Gives each row that has no alert the one for its failures. A stream that still has none gets
-    /// the most severe of its consumers' alerts, or else that of its dead letters.
+    /// Attaches the failure alerts to the rows that have no alert yet. A stream that still has none
+    /// gets the most severe alert of its consumers and dead letters.
     fn attach_failures_to_rows(&mut self, mut failures: Vec<Trouble>) {
         failures.retain(|one| !self.is_judged_by_ledger(one));
         failures.sort_cold_by_key(|one| Reverse(one.level));
@@ -550,7 +558,7 @@ impl Census {
         }
     }
 
-    /// Carries the trends over from the previous census, and computes the rates since then.
+    /// Carries the trends over from the previous snapshot, and computes the rates since then.
     fn follow(&mut self, before: &Census, context: &MonitorContext) {
         let now = context.clock();
         let millis = before.at.map_or(0, |at| now.since(at).as_millis());

@@ -1,7 +1,8 @@
-//! Alerts for the history events that discarded unfinished work. Pure.
+//! Alerts for events in the streams' history that discarded unfinished work. Performs no I/O.
 //!
-//! They cover requests and the expiry of consumers. Work that a limit drops is in the ledger, which
-//! is stored in the same commit batch, so `ledger_rules` reports that.
+//! They cover API requests, such as a purge, and the expiry of consumers. Work that a limit drops
+//! is reported by `ledger_rules` instead, from the stream's ledger: a record of lost work that is
+//! stored in the same commit batch as the loss.
 
 use super::rules::{Trouble, some};
 use crate::events::EventTable;
@@ -14,8 +15,8 @@ use trunkline_jetstream::ledger::LOSS_RECENT_FOR;
 /// `nats stream view` pages through a stream with a durable consumer, and leaves it to expire.
 const PAGER_PREFIX: &str = "stream_pager_";
 
-/// One alert per stream and kind, for the events of the last day. It names a consumer if all its
-/// events are about the same one.
+/// One alert per stream and kind, for the events of the last day. An alert names a consumer if all
+/// of its events are about that consumer.
 pub(super) fn troubles(table: &EventTable, since_epoch: Duration) -> Vec<Trouble> {
     let age = |event: &Event| since_epoch.saturating_sub(duration(event.end_time().nanos()));
     let mut groups: BTreeMap<[&str; 3], Vec<&Event>> = BTreeMap::new();

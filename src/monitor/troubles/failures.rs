@@ -1,6 +1,8 @@
 //! The failures that the shards have recently counted, and the alerts raised for persistent ones.
 //!
-//! `troubles` classifies a failure by its outcome and count, so a new reason needs no new rule.
+//! `alerts` classifies a failure by its outcome and count, so a new reason needs no new rule. Some
+//! reasons are marked as *expected*, because they also occur in normal operation. They need
+//! stronger evidence to raise an alert.
 
 use super::history::RECENT_MINUTES;
 use super::rules::{Level, Trouble};
@@ -17,12 +19,13 @@ use trunkline_jetstream::failures::{attempt_of, is_about_existence, is_unavailab
 use trunkline_jetstream::ledger::Attempt;
 
 /// A failure is persistent once it has occurred `PERSISTENT_COUNT_MIN` times, or in
-/// `PERSISTENT_STEPS_MIN` different half minutes. A single mistake on a command line, including the
-/// client library's retries, stays below both.
+/// `PERSISTENT_BUCKETS_MIN` different 30-second buckets. A single mistake on a command line,
+/// including the client library's retries, stays below both.
 const PERSISTENT_COUNT_MIN: u64 = 10;
 const PERSISTENT_STEPS_MIN: usize = 3;
 /// A rejection's alert clears after this long without another, because the client was informed.
-/// Lost work remains an alert for the whole window, but is critical only for this long.
+/// Lost work (dropped or abandoned messages) remains an alert for `RECENT_MINUTES`, but is critical
+/// only for this long.
 const OVER_AFTER: Duration = Duration::from_secs(60);
 
 /// A client whose pull is rejected sends the next one within this time.
@@ -43,7 +46,7 @@ pub async fn recent(context: &MonitorContext) -> Result<Vec<Recent>, Refusal> {
     Ok(merged.into_values().collect())
 }
 
-/// Merges `row` into `sum`, keeping the more recent example.
+/// Merges `row` into `merged`, keeping the more recent example.
 fn add(sum: &mut Recent, mut row: Recent) {
     if row.last_at > sum.last_at {
         std::mem::swap(sum, &mut row);
@@ -81,9 +84,9 @@ fn is_judged_by_client(outcome: Outcome) -> bool {
     )
 }
 
-/// The failure alerts of the server named `own`. They name no client or subject, because they are
-/// visible without a login. `is_failing` reports whether nearly all attempts of a kind fail in a
-/// stream.
+/// The failure alerts of the server named `server_name`. They name no client or subject, because
+/// they are visible without a login. `is_failing` reports whether nearly all attempts of a kind
+/// fail in a stream.
 pub(super) fn troubles(
     rows: &[Recent],
     is_failing: impl Fn(&AffectedParty, Attempt) -> bool,
@@ -125,8 +128,8 @@ fn is_repeatedly_not_found(sum: &Recent) -> bool {
 }
 
 /// Alerts for when most new connections are rejected or go stale, even if each client has tried
-/// only once. For an expected reason, it must be nearly all. `attempts_since` returns the number of
-/// connections opened since a given time.
+/// only once. For an expected reason, nearly all connections must fail. `attempts_since` returns
+/// the number of connections opened since a given time.
 pub(super) fn of_logins(
     rows: &[Recent],
     attempts_since: impl Fn(Now) -> u64,
@@ -227,7 +230,8 @@ pub(super) fn refused_pulls(rows: &[Recent], now: Now) -> BTreeMap<[&str; 3], &s
     named.collect()
 }
 
-/// Names a reason with its outcome, as in `refused_publish.max_bytes`.
+/// Joins the external names of a reason's outcome and of the reason itself, as in
+/// `refused_publish.max_bytes`.
 fn name_of(reason: Reason) -> String {
     format!("{}.{}", reason.outcome.name(), reason.name).to_ascii_lowercase()
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_disk::figures::{FLUSH_STALL, Figures};
 
-/// The number of recent samples with a stall that raises an alert. A single hiccup does not.
+/// The number of recent samples with a stall that raises an alert. A single stall raises none.
 const STALLS_MIN: usize = 2;
 
 #[derive(Debug, Default)]
@@ -17,7 +17,8 @@ pub struct Flushes {
     samples: VecDeque<Sample>,
     /// The cumulative number and duration of writes, as of the last sample.
     counted: (u64, Duration),
-    /// The start of the current run of samples during which a write was pending and none completed.
+    /// Since when data has been waiting to be written without any write completing. `None` if no
+    /// data is waiting.
     waiting_since: Option<Now>,
 }
 

@@ -31,11 +31,11 @@ pub struct History {
     /// The cumulative number of connections at each recent sample.
     connected: VecDeque<(Now, u64)>,
     pub flushes: Flushes,
-    /// Drops that routers count without their subjects, because they happen in the middle of a
-    /// delivery.
+    /// Dropped messages, taken from the counters of the shards' routers. Their subjects are not
+    /// recorded, because these drops happen in the middle of a delivery.
     pub(crate) drops: FailureTable,
-    /// The IDs of the other servers. `names` holds their names, and `departed` the names of those
-    /// that have left.
+    /// The IDs of the other servers. `server_names` holds their names, and `departed` the names of
+    /// those that have left.
     ids: BTreeSet<String>,
     names: BTreeSet<String>,
     departed: VecDeque<(Now, String)>,
@@ -110,6 +110,7 @@ impl Sample {
     }
 }
 
+/// The cumulative numbers of slow consumers closed, and of messages dropped for slow consumers.
 fn slow(shards: &[ShardCounts]) -> [u64; 2] {
     let dropped = shards
         .iter()
@@ -128,7 +129,8 @@ fn drops_of(
         dropped_unfit,
         // The link already counts these, with their subjects.
         dropped_link_payload: _,
-        // Messages without a subscriber are normal, even if it has only just unsubscribed.
+        // Messages without a subscriber are normal, even if the subscriber has only just
+        // unsubscribed.
         dropped_no_interest: _,
         dropped_interest_gone: _,
         dropped_group_gone: _,
@@ -263,12 +265,14 @@ impl History {
         );
         for name in names.difference(&self.names) {
             let place = self.departed.iter().position(|(_, gone)| gone == name);
+            // A server with an unknown name replaces the one that left first.
             self.departed.remove(place.unwrap_or(0));
         }
         self.names = names;
     }
 
-    /// Records and returns the servers that are down, each with the time since when.
+    /// Records and returns the servers that are down, each with the time at which it was first seen
+    /// down.
     pub(super) fn record_down_servers(
         &mut self,
         catalog: &CatalogReport,

@@ -1,4 +1,5 @@
-//! Alerts for the work that a stream or consumer has lost, according to its ledger. Pure.
+//! Alerts for the work that a stream or consumer has lost, according to its ledger (its stored
+//! record of losses). Performs no I/O.
 
 use super::rules::{Trouble, some};
 use crate::go_json::uptime;
@@ -9,7 +10,7 @@ use trunkline_jetstream::config::Retention;
 use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, is_on};
 use trunkline_jetstream::ledger::{Cause, LOSS_RECENT_FOR, LostTo, LostWork};
 
-/// How long lost work is critical. It is then a warning until a day has passed.
+/// How long lost work is critical. It is then a warning until a day has passed since the last loss.
 const CRITICAL_FOR: Duration = Duration::from_secs(3600);
 
 /// The alerts for a consumer's losses in the last day, one per kind.
@@ -47,8 +48,8 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Troub
     troubles
 }
 
-/// The alerts for origin messages that a stream has skipped, and for lost jobs that none of its
-/// consumers has counted.
+/// The alerts for messages that a stream has skipped while copying from an origin (the stream that
+/// it mirrors or sources), and for lost messages that none of its consumers has counted.
 pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Trouble> {
     let lost = stream.ledger.iter().flat_map(|it| recent(stream, &it.lost));
     let mut troubles = Vec::new();
@@ -67,7 +68,7 @@ pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<
 
         let ledgers = consumers.iter().filter_map(|one| one.ledger.as_ref());
         let of_consumers = ledgers.flat_map(|ledger| recent(stream, &ledger.lost));
-        // Only in a work queue is a job counted by both the stream and a consumer.
+        // Only in a work queue is a lost message counted by both the stream and a consumer.
         let is_queue = stream.config.retention == Retention::WorkQueue;
         let counted = of_consumers.filter(|other| is_queue && other.cause == lost.cause);
         let recent = (lost.recent).saturating_sub(counted.map(|other| other.recent).sum());

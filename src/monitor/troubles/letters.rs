@@ -1,4 +1,4 @@
-//! Counts the dead letters in the streams of this server's census.
+//! Counts the dead letters in the streams that this server reports on (see `census`).
 //!
 //! A dead letter is any message on a subject that some consumer uses as its dead letter subject.
 //! Consumers that share a subject are not distinguished.
@@ -26,7 +26,8 @@ pub struct Letters {
     pub(super) is_handled: bool,
 }
 
-/// The dead letters on `subjects` in an account's `counted` streams, keyed by stream.
+/// Counts the dead letters on `subjects` in one account, keyed by stream. Only the streams in
+/// `counted`, which this server reports on, are searched.
 pub(super) async fn count(
     scan: &Scan<'_>,
     id: AccountId,

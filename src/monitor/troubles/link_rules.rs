@@ -17,8 +17,8 @@ use trunkline_base::clock::Now;
 use trunkline_jetstream::cluster::report::{CatalogReport, StrandedReport};
 use trunkline_routing::links::RouteFailure;
 
-/// How long another server with this server's name is reported after its last handshake. It exceeds
-/// the maximum delay between dials.
+/// How long the alert for another server with this server's name lasts after that server's last
+/// handshake. This exceeds the maximum delay between dials.
 const NAMESAKE_FOR: Duration = Duration::from_secs(40);
 
 pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
@@ -102,6 +102,8 @@ fn of_names(context: &MonitorContext) -> Vec<Trouble> {
             .met_at
             .is_none_or(|at| context.clock().since(at) < NAMESAKE_FOR)
         {
+            // `last_seen_at` is set if the duplicate name is this server's own, so list its address
+            // too.
             let own = one.met_at.and(state.route_address);
             let addresses = names.entry(&one.name).or_default();
             addresses.extend(one.addresses.iter().cloned());
@@ -170,6 +172,7 @@ async fn of_missing(
     Ok(troubles.collect())
 }
 
+/// The alert for a stranded stream: one whose servers are all down.
 pub fn of_stranded(stream: &StrandedReport) -> Trouble {
     let text = format!(
         "is offline: its servers are down ({})",
@@ -182,7 +185,7 @@ pub fn of_stranded(stream: &StrandedReport) -> Trouble {
     trouble.of(&stream.account, &stream.stream, "")
 }
 
-/// The alert for a stream whose only replica is on the stalled disk of the server `own`.
+/// The alert for a stream whose only replica is on the stalled disk of the server `server_name`.
 pub fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Trouble> {
     (stream.replicas == 1 && !stream.is_in_memory()).then(|| {
         let text = format!(
@@ -193,7 +196,7 @@ pub fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Tro
     })
 }
 
-/// Alerts derived from the meta group's report. `own` is the name of this server.
+/// Alerts derived from the meta group's report. `server_name` is the name of this server.
 pub fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
     let mut all: Vec<Trouble> = catalog.stranded.iter().map(of_stranded).collect();
     for left in &catalog.left_out {

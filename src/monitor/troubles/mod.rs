@@ -1,7 +1,7 @@
-//! Alerts (*troubles*) about this server, for `/jsz`, the metrics and the console. *Control path.*
+//! Alerts about this server, for `/jsz`, the metrics and the console. *Control path.*
 //!
-//! Invariant: however many pages request them, streams and consumers are scanned only as often as
-//! their number allows.
+//! Invariant: however many pages request them, streams and consumers are scanned at a limited rate,
+//! which falls as their number grows.
 //!
 //! | file | contents |
 //! |---|---|
@@ -9,13 +9,13 @@
 //! | `stream_rules`, `archive_rules` | alerts for streams, consumers and the archive |
 //! | `ledger_rules` | work that a stream or a consumer has lost |
 //! | `event_rules` | work discarded by a request or an expired consumer |
-//! | `shares` | failure ratios: work of which most, or nearly all, fails |
+//! | `ratios` | failure ratios: work of which most, or nearly all, fails |
 //! | `failures` | work that is rejected, dropped or given up, for any reason |
-//! | `restarts`, `silences` | suppresses alerts that are planned or acknowledged |
+//! | `restarts`, `silences` | suppression of alerts that are planned or acknowledged |
 //! | `account_limits` | each account's usage of its limits |
 //! | `backlog`, `flushes` | a growing backlog, and a stalling disk |
 //! | `census` | a snapshot of streams and consumers, with their lag trends |
-//! | `letters` | the dead letters in those streams |
+//! | `dead_letters` | the dead letters in those streams |
 //! | `history` | the last hour of counters, and the servers that have left |
 
 pub mod account_limits;
@@ -45,8 +45,8 @@ use tokio::sync::Mutex;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, StreamDirectory};
 
-/// Number of steps between background evaluations of the rules. These give an alert its start time
-/// before a console or a scraper requests it.
+/// Number of history samples between background evaluations of the rules. These evaluations give an
+/// alert its start time before a console or a scraper requests it.
 const STEPS_PER_EVALUATION: u64 = 6;
 
 /// The state that is kept between requests.

@@ -4,10 +4,10 @@
 //! downgraded to notices with the cause `restart`.
 //!
 //! ```text
-//!  announces its stop           runs with a new ID          SETTLED_WITHIN
+//!  announces its stop           runs with a new ID          SETTLE_TIME
 //! ───────────────────▶ stopped ────────────────────▶ back ────────────────▶ over
 //!                         │                            │
-//!                         │ BACK_WITHIN                │ leaves unannounced
+//!                         │ RETURN_TIMEOUT                │ leaves unannounced
 //!                         ▼                            ▼
 //!                      missing                      crashed
 //! ```
@@ -82,7 +82,8 @@ impl Restarts {
         }
         if self.servers.len() < REMEMBERED_MAX {
             // Lame duck mode and the shutdown that follows are announced by the same process. The
-            // shutdown restarts the timer, unless an earlier process had already stopped.
+            // second announcement restarts `RETURN_TIMEOUT`, unless an earlier process of this
+            // server has also stopped during this restart.
             let earlier = self
                 .servers
                 .get(name)
@@ -97,7 +98,7 @@ impl Restarts {
         }
     }
 
-    /// Records that a server has sent its statistics. With a new ID, that means it is back.
+    /// Records that a server has sent its statistics. If they carry a new ID, the server is back.
     pub fn record_running(&mut self, name: &str, server_id: &str, now: Now) {
         if let Some(restart) = self.servers.get_mut(name)
             && restart.server_id != server_id
@@ -135,8 +136,8 @@ impl Restarts {
     }
 
     /// Downgrades the alerts that planned restarts explain, and adds the notice. `joining` is this
-    /// server's name, unless it has seen another server leave. `counted_at` is the time of the
-    /// census, which precedes `now`.
+    /// server's name if it may still be joining its cluster, which is the case until it sees
+    /// another server leave. `snapshot_at` is when the streams were sampled, which precedes `now`.
     pub(super) fn excuse(
         &self,
         troubles: &mut Vec<Trouble>,
@@ -181,6 +182,8 @@ impl Restarts {
                 }),
             }
         };
+        // The number of suppressed `stream_offline` alerts, or `None` if no alert at all was
+        // suppressed.
         let mut offline = None;
         for one in troubles.iter_mut().filter(follows) {
             one.level = Level::Notice;

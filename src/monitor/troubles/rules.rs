@@ -45,12 +45,13 @@ pub enum Level {
 pub struct Trouble {
     pub level: Level,
     pub kind: &'static str,
-    /// The alert's subject, if that is not a stream or consumer.
+    /// What the alert is about, such as "Server n1", if that is not a stream or consumer.
     pub(crate) about: String,
     pub(crate) account: String,
     pub stream: String,
     pub(crate) consumer: String,
-    /// The rest of the sentence that starts with the subject.
+    /// The rest of the sentence that starts with `about`, or with the name of the stream or
+    /// consumer.
     pub text: String,
     /// When the alert became active, as far as this server knows. Only [`find`] sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,7 +85,8 @@ pub struct Trouble {
     /// The last sequence of a lagging replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) reached: Option<u64>,
-    /// The number of messages that a ledger has counted as lost.
+    /// The number of messages that a ledger (a stream's or consumer's record of lost work) has
+    /// counted as lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) lost: Option<u64>,
     /// A marker that changes with each further loss. Only an alert that has one can be dismissed.
@@ -220,7 +222,7 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
     let history = &context.trends.history;
     let attempts = Totals::of(&shards).connected;
     let attempts_since = |first| attempts.saturating_sub(history.borrow().connected_at(first));
-    // These cover the rejections of all clients, and so replace the per-client alerts.
+    // The login alerts cover the rejections of all clients, and so replace the per-client alerts.
     of_failures.extend(failures::of_logins(&failed, attempts_since, own, now));
     all.extend(prefer_ledgers(census, of_failures));
     let of_streams = census
@@ -253,7 +255,8 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
     Ok(all)
 }
 
-/// An alert without a start time of its own starts when it is first seen.
+/// Sets `started_at` on every alert. An alert without a start time of its own starts when it is
+/// first seen.
 fn set_start_times(context: &MonitorContext, all: &mut [Trouble]) {
     let mut first_seen = context.trends.first_seen.borrow_mut();
     let before = std::mem::take(&mut *first_seen);
@@ -266,8 +269,8 @@ fn set_start_times(context: &MonitorContext, all: &mut [Trouble]) {
     }
 }
 
-/// Clears each `cause` that has no visible alert to be grouped under. A silenced missing server
-/// does not absorb critical alerts.
+/// Clears each `cause` that has no visible alert to be grouped under. Critical alerts are not
+/// grouped under a missing server whose alert is silenced.
 fn keep_shown_causes(all: &mut [Trouble]) {
     let mut is_silenced: BTreeMap<String, bool> = all
         .iter()
@@ -293,7 +296,7 @@ fn suppress_restart_troubles(context: &MonitorContext, census: &Census, all: &mu
     restarts.excuse(all, joining, census.at.unwrap_or(now), now);
 }
 
-/// Merges the census's alerts with the failure alerts. If both report the same loss, the ledger's
+/// Merges the snapshot's alerts with the failure alerts. If both report the same loss, the ledger's
 /// alert is kept for its complete count, and takes the failure's example message.
 fn prefer_ledgers(census: &Census, of_failures: Vec<Trouble>) -> Vec<Trouble> {
     let mut of_failures: BTreeMap<_, _> = of_failures
@@ -410,6 +413,7 @@ async fn of_server(
     Ok(all)
 }
 
+/// The alert for a limit that is nearly reached. `used` is a percentage.
 pub(super) fn near(kind: &'static str, used: Option<u64>) -> Option<Trouble> {
     Some(match used.filter(|used| *used >= NEAR_PERCENT)? {
         used @ 99.. => Trouble::critical(kind, format!("is {} % used", used.min(100))),
@@ -446,6 +450,7 @@ fn expiry_troubles(context: &MonitorContext) -> Vec<Trouble> {
     let ending = |kind, end: i64| {
         let days = end.saturating_sub(now).div_euclid(DAY_SECONDS);
         Some(match days {
+            // 0 means that it never expires.
             _ if end == 0 => return None,
             ..0 => Trouble::critical(kind, "has expired"),
             0 => Trouble::critical(kind, "expires within a day"),

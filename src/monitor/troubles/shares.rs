@@ -1,4 +1,5 @@
-//! Computes failure ratios (*shares*) from the recent growth of a ledger's counters. Pure.
+//! Computes failure ratios from the recent growth of the counters in a ledger (a stream's or
+//! consumer's record of what happened to its messages). Performs no I/O.
 
 use super::rules::Trouble;
 use std::time::Duration;
@@ -54,7 +55,7 @@ impl<const N: usize> Window<N> {
         }
     }
 
-    /// Carries the earlier counters over from the previous census.
+    /// Carries the earlier counters over from the previous snapshot.
     fn follow(&mut self, before: Option<&Self>, now: Now) {
         if let Some(before) = before.filter(|before| before.since == self.since) {
             self.earlier = before.earlier;
@@ -75,6 +76,7 @@ impl<const N: usize> Window<N> {
 pub(super) struct StreamShares {
     /// All acknowledged publishes, those that no consumer wanted, and duplicates.
     published: Window<3>,
+    /// Successful and failed attempts, each indexed by `Attempt`.
     succeeded: Window<2>,
     failed: Window<2>,
     are_losses_meant: bool,
@@ -179,9 +181,10 @@ impl ConsumerShares {
     }
 }
 
-/// The number of a durable consumer's unfinished messages that were removed for a cause that does
-/// not count as lost work, because they may have been obsolete. In a bucket, or with one message
-/// per subject, they certainly were, so the result is 0.
+/// Counts the messages that a TTL, a rollup or `max_msgs_per_subject` removed before a durable
+/// consumer finished them. They do not count as lost work, because they may have been obsolete. In
+/// a key-value bucket, or with one message per subject, they certainly were obsolete, so the result
+/// is 0.
 fn overtaken(stream: &StreamInfo, info: &ConsumerInfo, removed: &ByCause) -> u64 {
     let config = &stream.config;
     let is_meant = is_on(&config.metadata, MEANT_LOSSES_KEY)

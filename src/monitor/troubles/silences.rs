@@ -1,4 +1,5 @@
-//! Alerts that users have temporarily silenced, and losses that they have dismissed. Pure.
+//! Alerts that users have temporarily silenced, and losses that they have dismissed. Performs no
+//! I/O.
 //!
 //! Every server in a cluster holds all silences, and the last write for an alert wins. Servers can
 //! therefore exchange them in any order (docs/decisions/0058).
@@ -52,18 +53,19 @@ impl SilenceRequest {
     }
 }
 
-/// A silence or dismissal. Names are hashed, so that all silences have the same size. Of two for
-/// the same alert, the later one compares greater.
+/// A silence or dismissal. Names are hashed, so that all silences have the same size. Of two
+/// silences for the same alert, the later one compares greater.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Silence {
     account: String,
+    /// The hash of the alert's key.
     trouble: String,
     /// The time of the request, raised if necessary to exceed the version that it replaces.
     version: u64,
     /// The expiry time, in Unix seconds.
     until: u64,
-    /// How long to keep this entry, because another server may still hold an earlier one that it
-    /// replaced.
+    /// The time until which this entry is kept, even if it has expired. Until then, another server
+    /// may still hold an earlier entry that this one replaced.
     kept_until: u64,
     covers: Covers,
 }
@@ -128,6 +130,7 @@ impl Silences {
         let is_taken = match own.and_then(|own| own.get(&silence.trouble)) {
             Some(known) => *known < silence,
             None => {
+                // The counts include the new silence.
                 let own = own.map_or(0, BTreeMap::len) + 1;
                 let total = self.0.values().map(BTreeMap::len).sum::<usize>() + 1;
                 own <= OF_ACCOUNT_MAX && is_within_share(own, total, ALL_MAX)

@@ -1,4 +1,4 @@
-//! Alerts for streams and consumers. Pure.
+//! Alerts for streams and consumers. Performs no I/O.
 
 use super::letters::Letters;
 use super::rules::{Level, NEAR_PERCENT, Trouble, percent, some};
@@ -42,7 +42,8 @@ pub(super) fn fullness(info: &StreamInfo) -> Option<u64> {
     percent(state.messages, config.max_msgs).max(percent(state.bytes, config.max_bytes))
 }
 
-/// The alert for an unhealthy stream. `replica` is its state on the server named `own`.
+/// The alert for an unhealthy stream. `replica_info` is its state on the server named
+/// `server_name`.
 pub(super) fn unhealthy(why: &Unhealthy, own: &str, replica: Option<&StreamInfo>) -> Trouble {
     match why {
         Unhealthy::NotCurrent(_) => Trouble {
@@ -124,6 +125,7 @@ pub(super) fn unserved(count: u64, server: &str) -> Trouble {
     Trouble::warning("stream_left_out", text)
 }
 
+/// The alert for messages that were lost to a power cut, damaged files or a failure of replication.
 fn lost(info: &StreamInfo) -> Option<Trouble> {
     let lost = info.state.lost.as_ref()?;
     let all = info.state.losses.all();
@@ -264,7 +266,8 @@ pub(super) fn of_letters(info: &StreamInfo, letters: &[Letters]) -> Option<Troub
     Some(Trouble::warning("letters_waiting", text))
 }
 
-/// The alert for a stream near its size limit, with a consumer that still needs its oldest tenth.
+/// The alert for a stream near its size limit, with a consumer that has not read the oldest tenth
+/// of the stream's messages.
 fn overtaking_by_size(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<Trouble> {
     let config = &info.config;
     let state = &info.state;

@@ -205,7 +205,7 @@ impl<'a> Imported<'a> {
         Imported {
             subject: Cow::Borrowed(&import.subject),
             account: context.account_name(import.from),
-            // nats-server shows this for services only.
+            // nats-server shows `to` for services only.
             to: (kind == "service").then_some(local),
             local_subject: local,
             kind,

@@ -1,5 +1,6 @@
 //! An account's mappings as shown by `/accountz`. As in nats-server, destinations are sorted by
-//! weight and show cumulative weights, which are the thresholds for its random choice.
+//! weight and show cumulative weights, which are the thresholds for the random choice of a
+//! destination.
 
 use serde::Serialize;
 use trunkline_base::cold::SortCold;
@@ -42,6 +43,8 @@ fn within<'a>(mapping: &'a Mapping, cluster: Option<&'a str>) -> Vec<Destination
         .destinations
         .iter()
         .any(|destination| destination.subject == mapping.source);
+    // The remaining weight keeps the original subject, unless the mapping lists its own source as a
+    // destination. In that case the remainder is dropped.
     if covered < 100 && !drops_rest {
         shown.push(Destination {
             subject: numbered(&mapping.source),

@@ -1,7 +1,7 @@
 //! `/accountz` and `/accstatz`: the configuration and the statistics of accounts.
 //!
-//! The statistics are sums over open and closed connections. No counter is updated for them per
-//! message.
+//! The statistics are sums over open and closed connections. No per-account counter is updated for
+//! each message.
 
 mod detail;
 mod mapped;
@@ -156,7 +156,7 @@ impl<'a> AccountStat<'a> {
         self.conns
     }
 
-    /// Overrides the number of clients with a count taken earlier.
+    /// Overrides the number of clients with the count at the time of an earlier change.
     pub fn count(&mut self, connections: u64) {
         self.conns = connections;
         self.total_conns = connections + self.leafnodes;

@@ -1,7 +1,7 @@
 //! One connection as shown by `/connz`.
 //!
-//! The proxy fields are absent, as they are in nats-server for connections without a proxy. The
-//! text of a token is omitted too.
+//! nats-server's proxy fields are absent, as they are there for connections without a proxy. The
+//! text of an auth token is never shown.
 
 use crate::context::MonitorContext;
 use crate::go_json::{Time, rtt, text, uptime};
@@ -110,7 +110,7 @@ impl<'a> ConnectionEntry<'a> {
         let mut entry = ConnectionEntry::new(context, shown, &closed.record, closed.stopped_at);
         entry.stop = Some(Time(context.time_of_day(closed.stopped_at)));
         entry.reason = closed.reason.to_string();
-        // nats-server shows this even without `auth`.
+        // nats-server shows the issuer of a closed connection even without the `auth` parameter.
         entry.issuer_key = issuer_key(context, &closed.record);
         if let Some((user, _)) = &closed.record.token_user {
             // For a closed connection, `name_tag` is the user's name, even without `auth`.
@@ -218,7 +218,7 @@ impl PeerCert {
     }
 }
 
-/// The key that signed the user's JWT. For an nkey user without a JWT, it is the account.
+/// The key that signed the user's JWT. For an nkey user without a JWT, it is the account's name.
 fn issuer_key(context: &MonitorContext, record: &ConnectionRecord) -> Box<str> {
     match &record.token_user {
         Some((user, _)) => user.issuer().into(),

@@ -41,8 +41,8 @@ pub async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Re
 }
 
 /// For the console: returns the number of matching connections, and the first `count` of them in
-/// the given order, each with its sort key. With `inboxes`, only clients subscribed to one of those
-/// match.
+/// the given order, each with its key as `(sort value, cid)`. With `inboxes`, a client matches only
+/// if it subscribes to one of them.
 pub async fn first(
     context: &MonitorContext,
     query: &Query,
@@ -80,6 +80,8 @@ pub async fn first(
     }
     found.truncate(count);
     let is_down = matches!(wanted.sort, Sort::By(_, Direction::Down));
+    // Invert the values of a descending sort, so that the returned keys always ascend in list
+    // order.
     let figures: HashMap<u64, u64> = found
         .iter()
         .map(|one| (one.number.0, if is_down { !one.figure } else { one.figure }))
@@ -262,7 +264,7 @@ impl ConnzQuery {
         if self.state != StateFilter::Open {
             let mut closed = scan.closed().await?;
             // Each shard keeps up to `max_closed_clients`, but that limit applies to the whole
-            // server.
+            // server. So keep only the newest across all shards.
             closed.sort_unstable_by_key(|closed| closed.stopped_at);
             let kept = closed
                 .len()
@@ -270,6 +272,7 @@ impl ConnzQuery {
             closed.drain(..kept);
             closed.retain(|closed| account.is_none_or(|account| account == closed.record.account));
             total += closed.len();
+            // A `cid` that matched an open connection is not searched among the closed ones.
             if self.number.is_none() || candidates.is_empty() {
                 let wanted = closed
                     .into_iter()
@@ -449,7 +452,7 @@ async fn subscriptions_of_leafs(
     Ok(records)
 }
 
-/// All details of a page's open connections.
+/// The records and subscriptions of a page's open connections, keyed by connection number.
 #[derive(Debug, Default)]
 struct OpenDetails {
     records: HashMap<u64, ConnectionRecord>,

@@ -1,4 +1,4 @@
-//! The metrics of the archive.
+//! The metrics of the archive, which is the continuous copy of streams in a bucket.
 
 use super::family::{Families, Value};
 use crate::context::MonitorContext;

@@ -32,7 +32,8 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
     for link in links {
         let received = link.received;
         let sent = link.sent;
-        // Label by slot, because a link's number changes on every reconnect.
+        // Label by slot (the route's index in the pool, or its pinned account), because a link's
+        // number changes on every reconnect.
         let slot = match &link.facts.share.slot {
             RouteSlot::Pooled(index) => format!("pool:{index}"),
             RouteSlot::Pinned(account) => format!("account:{account}"),

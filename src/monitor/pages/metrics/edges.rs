@@ -20,6 +20,7 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
     let server_id = &context.server_state.info.server_id;
     add_leafs(families, server_id, &context.leafs().await?);
     let mut gateways = context.gateways().await?;
+    // Outbound links first, so that they are the last to be cut off by the limit.
     gateways.sort_cold_by_key(|link| !is_outbound(link));
     for link in gateways.iter().take(LINKS_MAX) {
         add_gateway(families, context, link);
@@ -131,6 +132,7 @@ fn add_dials(families: &mut Families, context: &MonitorContext) {
     let mut remotes = BTreeMap::new();
     for remote in dials::remotes(context) {
         let first_url = remote.urls.first().map_or("", String::as_str);
+        // Remotes with the same labels share a series, which is up only if all of them are.
         *remotes.entry((remote.account, first_url)).or_insert(true) &= remote.is_up;
     }
     for ((account, url), is_up) in remotes {

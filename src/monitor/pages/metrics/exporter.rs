@@ -75,7 +75,8 @@ impl<'a> Exporter<'a> {
         }
     }
 
-    /// Adds totals over all connections. The exporter sums only the 1,024 on the first page.
+    /// Adds totals over all connections. In contrast, prometheus-nats-exporter sums only the 1,024
+    /// connections on the first page.
     pub(super) fn add_connections(&mut self, sums: &Sums) {
         for (key, value) in [
             ("num_connections", sums.connections),
@@ -175,7 +176,8 @@ impl<'a> Exporter<'a> {
     }
 }
 
-/// Appends `key` to a metric name, replacing slashes with underscores and collapsing runs of them.
+/// Appends `key` to a metric name, replacing slashes with underscores and collapsing runs of
+/// underscores.
 fn joined(name: &str, key: &str) -> String {
     let key = key.replace('/', "_");
     let parts = key.split('_').filter(|part| !part.is_empty());

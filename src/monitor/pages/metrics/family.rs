@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 pub(super) type Labels = Vec<(&'static str, String)>;
 
-/// The labels of a sample. A prefix of them, such as a stream's labels, can be shared with other
-/// samples.
+/// The labels of a sample: an optional prefix that is shared with other samples, such as a stream's
+/// labels, followed by its own.
 #[derive(Clone, Debug)]
 pub(super) struct SharedLabels(Arc<(Option<SharedLabels>, Labels)>);
 
@@ -85,6 +85,7 @@ impl Families {
                     help: family.help.clone(),
                     samples: samples.by_ref().take(SAMPLES_PER_CHUNK).collect(),
                 };
+                // Only a family's first chunk has the `# HELP` and `# TYPE` header.
                 piece.into_text(number == 0)
             })
         });
@@ -162,7 +163,7 @@ impl Value {
     }
 }
 
-/// Pairs bucket counts with the upper bounds in `steps`. The last bucket is unbounded.
+/// Pairs bucket counts with the upper bounds in `finite_bounds`. The last bucket is unbounded.
 pub(super) fn buckets(steps: impl Iterator<Item = f64>, counts: &[u64]) -> Vec<(f64, u64)> {
     let ends = steps.chain(std::iter::once(f64::INFINITY));
     ends.zip(counts.iter().copied()).collect()

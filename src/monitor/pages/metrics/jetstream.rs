@@ -16,7 +16,7 @@ use trunkline_protocols::protocol::info::ServerInfo;
 pub(super) const STREAMS_MAX: usize = 25_000;
 const CONSUMERS_MAX: usize = 25_000;
 
-/// Metrics of the server: name, help, and the field of `/jsz`.
+/// Metrics of the server: name, help, and a JSON pointer into `/jsz`.
 const OF_SERVER: &[(&str, &str, &str)] = &[
     (
         "jetstream_disabled",

@@ -1,5 +1,5 @@
-//! The metrics of stream and consumer ledgers, derived from their JSON on `/jsz`. Zero counts
-//! produce no series.
+//! The metrics of stream and consumer ledgers (counters that account for what became of each
+//! message), derived from their JSON on `/jsz`. Zero counts produce no series.
 
 use super::family::{Families, SharedLabels, Value};
 use serde_json::Value as Json;

@@ -2,8 +2,9 @@
 //! them.
 //!
 //! There are two groups. `gnatsd_*`, `jetstream_*` and `nss_*` are the metrics of
-//! prometheus-nats-exporter, derived from our pages by its rules, so its dashboards and alerts work
-//! without it. `trunkline_*` are our own, per shard.
+//! prometheus-nats-exporter, derived from the monitoring pages by that exporter's rules. Dashboards
+//! and alerts that were written for the exporter therefore work without it. `trunkline_*` are
+//! Trunkline's own metrics.
 //!
 //! Invariant: label cardinality is bounded by the configuration, not by clients. A label identifies
 //! a server, a shard, a lane, a link, an account or a reason. The exceptions have their own limits:
@@ -40,7 +41,7 @@ use family::Families;
 /// Maximum number of recent slow consumers that get their own series.
 const SLOW_CONSUMERS_MAX: usize = 16;
 
-/// Above this size of samples, the page is encoded incrementally while it is sent.
+/// If the samples take more memory than this, the page is encoded incrementally while it is sent.
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
@@ -59,6 +60,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     exporter.add_connections(&sums);
     let with_jetstream = context.accounts().map(|(_, account)| account);
     let with_jetstream = with_jetstream.filter(|account| context.has_jetstream(account));
+    // `true` includes the accounts that have no connections.
     exporter.add_accounts(
         &Accstatz::new(context, &accounts, true),
         context.system_account(),
@@ -72,8 +74,8 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     edges::add(&mut families, context).await?;
     replicas::add(&mut families, context).await?;
     troubles::add(&mut families, context, &shards).await?;
-    // Read the archive's status after the alerts, which wait for the shards, so that a page with an
-    // archive alert also shows the lag.
+    // Read the archive's status after the alerts, whose evaluation waits for the shards. That way,
+    // a page with an archive alert also shows the lag behind it.
     archive::add(&mut families, context);
     own::add(
         &mut families,

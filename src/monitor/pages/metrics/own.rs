@@ -1,4 +1,4 @@
-//! Trunkline's own per-shard metrics. See `docs/reference/metrics.md`.
+//! Trunkline's own metrics, most of which are per shard. See `docs/reference/metrics.md`.
 
 use super::family::{Families, Labels, Value, as_float, buckets};
 use crate::surveyor::ShardCounts;

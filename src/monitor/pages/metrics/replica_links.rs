@@ -1,4 +1,5 @@
-//! The per-shard metrics of replica links. See `docs/reference/metrics.md`.
+//! The per-shard metrics of replica links, the connections between servers over which streams are
+//! replicated. See `docs/reference/metrics.md`.
 
 use super::family::{Families, Labels, Value, as_float};
 use trunkline_shards::session::replica_link::ReplicaLinkCounts;

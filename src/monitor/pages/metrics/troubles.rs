@@ -36,6 +36,8 @@ pub(super) async fn add(
             ("stream_name", trouble.stream),
             ("consumer_name", trouble.consumer),
         ];
+        // A failure that belongs to a wider category is labelled with that category, and its own
+        // name becomes the `cause`.
         if let Some((outcome, name)) = trouble.failure.split_once('.') {
             let reason = trouble.wider_reason.unwrap_or(name);
             labels.push(("failure", format!("{outcome}.{reason}")));
@@ -53,8 +55,8 @@ pub(super) async fn add(
     for (reason, count) in shards.iter().flat_map(|shard| &shard.counts.failures) {
         *totals.entry(*reason).or_default() += count;
     }
-    // Merge by lowercase name: API errors have uppercase names, and a status may have the same name
-    // in lowercase.
+    // Merge by lowercase name. API errors have uppercase names, and a status reply may have the
+    // same name in lowercase.
     let mut named: BTreeMap<_, u64> = BTreeMap::new();
     for (reason, count) in totals {
         let name = reason.name.to_ascii_lowercase();
@@ -102,6 +104,7 @@ pub(super) async fn add(
             Value::Gauge(ratio),
         );
     }
+    // All shards share the limiters, so one shard's view suffices.
     for (scope, name, limiter) in shards
         .iter()
         .take(1)

@@ -1,4 +1,5 @@
-//! Assembles channels, clients and subscriptions from streams, consumers and the adapter.
+//! Assembles the channels, clients and subscriptions of NATS Streaming from streams, consumers and
+//! the adapter (the part of the server that serves NATS Streaming clients).
 //!
 //! Only the server that runs the adapter knows which durables are in use, so the other servers in a
 //! cluster show no subscriptions at all.
@@ -90,7 +91,8 @@ struct Members {
 }
 
 impl<'a> Census<'a> {
-    /// Starts a scan. Other pages that need one wait until the result is dropped.
+    /// Starts a scan of the shards. Other pages that need a scan wait until the `Snapshot` is
+    /// dropped.
     pub(in crate::pages) async fn begin(
         context: &'a MonitorContext,
         options: &'a Streaming,
@@ -220,6 +222,7 @@ impl<'a> Census<'a> {
             offset: 0,
             limit: 1,
         };
+        // Clients can only be listed after a key, so start just before `id`.
         let after = just_before(id);
         let next = self
             .clients_after(&after, first, with_subscriptions)
@@ -278,8 +281,8 @@ impl<'a> Census<'a> {
         Ok(())
     }
 
-    /// The members of each channel in the sorted `channels`, listing up to `max` in total. Empty if
-    /// the adapter does not run here.
+    /// The online subscriptions of each channel in the sorted `channels`, listing up to `max` in
+    /// total. Empty if the adapter does not run here.
     async fn members(&self, channels: &[Channel], max: usize) -> Result<Vec<Members>, Refusal> {
         let Some(adapter) = &self.adapter else {
             return Ok(Vec::new());

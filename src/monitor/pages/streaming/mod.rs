@@ -1,4 +1,5 @@
-//! The pages under `/streaming`. Field names, order and omissions match nats-streaming-server's.
+//! The NATS Streaming pages, under `/streaming`. Field names, order and omissions match
+//! nats-streaming-server's.
 //!
 //! If streaming is disabled they return 404, as in nats-server.
 

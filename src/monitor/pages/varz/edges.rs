@@ -141,6 +141,7 @@ impl<'a> Gateway<'a> {
                     auth_timeout: Float(own.admission().auth_timeout().as_secs_f64()),
                     tls_timeout: tls_timeout(tls),
                     tls_required: tls.is_some(),
+                    // With TLS, a gateway always verifies its peer's certificate.
                     tls_verify: tls.is_some(),
                 }),
             advertise: own.advertise.as_ref().map(ToString::to_string),

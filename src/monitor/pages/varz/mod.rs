@@ -33,8 +33,8 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     Ok(Reply::page(JSON, pretty(&varz)))
 }
 
-/// The `cluster` section. Without a route port it is empty, except for the name on a server with a
-/// gateway.
+/// The `cluster` section. Without a route port it is empty, except that a server with a gateway
+/// reports the gateway's name.
 #[derive(Debug, Default, Serialize)]
 struct Cluster<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -79,6 +79,7 @@ impl<'a> Cluster<'a> {
             tls_required: tls.is_some(),
             tls_verify: tls.is_some(),
             pool_size: Some(match cluster.pool_size {
+                // In nats-server's configuration, -1 disables route pooling.
                 0 => -1,
                 size => i32::from(size),
             }),
@@ -353,7 +354,7 @@ fn not_after(tls: &Acceptor) -> Option<Time> {
     Some(Time(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)))
 }
 
-/// A port as it is configured: 0 for none, and -1 for a free one.
+/// A port in the configuration's notation: 0 if disabled, and -1 to pick any free port.
 fn shown_port(port: Option<u16>) -> i32 {
     match port {
         None => 0,
