@@ -1,4 +1,5 @@
-//! The context that a stream passes to its session store for one call.
+//! The context that a stream passes to its session store (the service that keeps an account's MQTT
+//! sessions in that stream) for one call.
 
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::service::{Publish, ServiceLog};
@@ -9,13 +10,13 @@ pub(crate) const SECOND: u64 = 1_000_000_000;
 pub struct Io<'a> {
     pub log: ServiceLog<'a>,
     pub time: Moment,
-    /// Message bytes for which the disk, the account and the index still have capacity.
+    /// How many more message bytes fit within the limits of the disk, the account and the index.
     pub room: u64,
     /// Whether sessions and subscriptions may be added.
     pub may_grow: bool,
     pub payload_max: usize,
-    /// Publishes a subject, reply, headers and payload once the log is durable up to its current
-    /// end.
+    /// Publishes a message, given as `[subject, reply, headers, payload]`, once the log is durable
+    /// up to its current end.
     pub say: Publish<'a>,
 }
 

@@ -1,4 +1,6 @@
-//! The state shared by all components of a session store. *Hot path.*
+//! The state shared by all components of a session store, which keeps an account's MQTT sessions.
+//! Connections reach it through an *agent* on their shard, over a flow-controlled *channel*. *Hot
+//! path.*
 //!
 //! Invariant: a store has connections only while it is serving.
 
@@ -115,8 +117,8 @@ impl Core {
         }
     }
 
-    /// Drops the oldest messages of a queue that exceeds its limit. A clean session is also
-    /// dismissed, like any slow consumer.
+    /// Drops the oldest messages of a queue that exceeds its limit. The client of a clean session
+    /// is also disconnected, like any slow consumer.
     #[inline]
     pub(crate) fn trim(&mut self, key: Key) {
         let max = self.sessions[key].terms.queue_bytes_max;
@@ -132,6 +134,7 @@ impl Core {
                 self.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
             }
             let id = String::from_utf8_lossy(&self.sessions[key].id);
+            // The id of a shared subscription starts with a null byte.
             let id = id.trim_start_matches('\0');
             let mut failure = StoreFailure::QueueFull.of(b"");
             failure.whom.client = kept(id);
@@ -160,6 +163,7 @@ impl Core {
         }
     }
 
+    /// Sends a message to another session store of the same account, in fragments.
     pub(crate) fn send_to_sibling(&mut self, index: u8, message: &Sibling<'_>, io: &Io<'_>) {
         let from = self.partition.index.into();
         let part_bytes = io.payload_max.min(SIBLING_PART_BYTES_MAX);

@@ -1,7 +1,7 @@
 //! The rejections and drops of a session store, as failures reported to the monitor. *Control
 //! path.*
 //!
-//! A rejected connection is counted by the device's shard instead.
+//! A rejected connection is not counted here, but by the shard that accepted it.
 
 use trunkline_base::failures::{Failure, Outcome, Reason};
 

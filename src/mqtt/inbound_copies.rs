@@ -21,7 +21,8 @@ use trunkline_protocols::protocol::mqtt::properties::Properties;
 
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
-/// Copies buffered until the store's next run, or until a spreading ends.
+/// Copies buffered until the store's next run, or until a spreading (a redistribution of topics
+/// over more stores) ends.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingCopies {
     all: VecDeque<Box<[u8]>>,
@@ -94,13 +95,15 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
     };
     let mut own = Vec::new();
     if envelope.is_retained && envelope.qos > 0 {
-        // The copy for the queues has already arrived, and was retained.
+        // A message with QoS 1 or 2 is also copied under the `QUEUED` prefix. That copy has already
+        // arrived, and was retained.
         return;
     } else if !envelope.is_retained {
         // The copy is from nats-server.
         let digit = flags
             .last()
             .and_then(|digit| char::from(*digit).to_digit(16));
+        // Bits 1 and 2 of the `PUBLISH` flags hold the QoS. The invalid value 3 counts as 2.
         envelope.qos = [0, 1, 2, 2][digit.unwrap_or(0) as usize >> 1 & 3];
         envelope.is_retained = true;
         envelope.write(Properties::default(), &mut own);
@@ -108,6 +111,7 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
     let content = Content {
         subject,
         headers: if own.is_empty() { copy.headers } else { &own },
+        // A leading minus sign marks a deletion, which is stored as an empty payload.
         payload: if flags.starts_with(b"-") {
             b""
         } else {

@@ -8,7 +8,7 @@
 //! On each shard with clients, an *agent* acts on their behalf. It talks to the store over a
 //! *channel* of NATS messages.
 //!
-//! Each module uses only those listed below it.
+//! Each module uses only those listed below it in the table.
 //!
 //! | module | contents |
 //! |---|---|

@@ -15,7 +15,7 @@ use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
-/// Upper bound on the size of a [`Part`] without its data.
+/// Upper bound on the size of a [`Part`] (a message fragment) without its data.
 const PART_HEAD_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
@@ -30,7 +30,8 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Passes the messages to the stream. This call's notes must already be in the log.
+    /// Passes the messages to the stream. This call's session change records must already be in the
+    /// log.
     #[inline]
     pub(crate) fn flush(&mut self, io: &mut Io<'_>) {
         let mut published = &std::mem::take(&mut self.published)[..];
@@ -68,8 +69,9 @@ impl Output {
         content.write(&mut self.published);
     }
 
-    /// Publishes a message that the store rejected. With plain QoS 1 or 2 headers, it would appear
-    /// to have been stored by a nats-server, and persistent sessions would wait for its copy.
+    /// Publishes a message that the store rejected, marked as not stored. Without the mark, a QoS 1
+    /// or 2 message would appear to have been stored by a nats-server, and persistent sessions
+    /// would wait for its copy.
     pub(crate) fn publish_unstored(&mut self, content: Content<'_>, io: &Io<'_>) {
         let seems_stored = Envelope::read(content.headers).store_id != 0;
         let marked = seems_stored
@@ -79,6 +81,8 @@ impl Output {
         self.publish(content.subject, headers, content.payload);
     }
 
+    /// Publishes `message` in fragments of at most `part_bytes`. `from` identifies the sending
+    /// store.
     pub(crate) fn send_parts(
         &mut self,
         from: u64,

@@ -1,5 +1,6 @@
 //! The partition of an account's topics that one session store owns, and whether the store is
-//! serving it.
+//! serving it. `count` is the number of stores that own topics, and `target` the number that will.
+//! A *family* is one incarnation of the first store's stream.
 //!
 //! | the store's index, given its [`PartitionState`] | the store |
 //! |---|---|
@@ -22,7 +23,7 @@ use trunkline_log::{Log, SavedState};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope;
 
-/// The tag byte of the saved [`PartitionState`]. No session note uses this tag.
+/// The tag byte of the saved [`PartitionState`]. No session change record uses this tag.
 const PARTITION_KIND: u8 = 0xff;
 
 #[derive(Debug)]
@@ -88,7 +89,8 @@ impl Partition {
         self.layout().store_of(subject) == self.index
     }
 
-    /// The store that will own a topic once the current spreading completes.
+    /// The store that will own a topic once the current spreading (the redistribution of topics
+    /// over more stores) completes.
     pub(crate) fn next_owner_of(&self, subject: &[u8]) -> u8 {
         store_among(self.state.target, subject)
     }
@@ -103,6 +105,7 @@ impl Partition {
         self.id = envelope::store_id_at(site, self.id);
     }
 
+    /// Whether this store may exchange messages with the stores of other JetStreams.
     #[inline]
     pub(crate) fn has_peers(&self) -> bool {
         envelope::site_of(self.id) != 0
@@ -130,7 +133,8 @@ impl Partition {
         Addressees(found.map_or(&[], |(_, value)| value))
     }
 
-    /// Whether the retained message with this log subject now belongs to another store.
+    /// Whether the retained message stored under the log subject `name` now belongs to another
+    /// store.
     pub(crate) fn has_transferred(&self, name: &[u8]) -> bool {
         (name.strip_prefix(RETAINED)).is_some_and(|subject| !self.owns(subject))
     }

@@ -37,6 +37,7 @@ pub(crate) fn publish(
     io: &mut Io<'_>,
 ) -> Reason {
     let durable = core.sessions[key].durable.as_ref();
+    // A repeated QoS 2 publish is acknowledged without being stored again.
     if id != 0 && durable.is_some_and(|durable| durable.accepted.contains(&id)) {
         return Reason::SUCCESS;
     }
@@ -67,7 +68,8 @@ pub(crate) fn inject(
         .then(|| envelope::stored_by(content.headers, core.partition.id, content.subject))
         .map(|block| {
             if headers::has(&block, GROUPS) {
-                // Only a session store may set a message's addressees.
+                // Clear the header that selects shared subscriptions, because only a session store
+                // may set it.
                 headers::with(&block, GROUPS, b"")
             } else {
                 block
@@ -136,12 +138,14 @@ pub(crate) fn store(core: &mut Core, content: Content<'_>, io: &mut Io<'_>) -> R
             takers.retain(|key| core.sessions.wants(*key, subject, Sequence::MAX));
         }
         if core.partition.has_peers() && !takers.is_empty() {
+            // The id of a shared subscription starts with a null byte.
             let is_shared = |key: &&Key| core.sessions[**key].id.starts_with(b"\0");
             core.matched_groups.extend(takers.iter().filter(is_shared));
             let addressees = core.partition.addressees(content.headers);
             takers.retain(|key| addressees.include(&core.sessions[*key].id));
         }
     }
+    // A Sparkplug birth certificate is also retained under a subject of its own.
     let certificate = sparkplug::certificate_of(subject);
     let is_deletion = envelope.is_retained && content.payload.is_empty();
     let copies = [
@@ -190,7 +194,7 @@ pub(crate) fn store(core: &mut Core, content: Content<'_>, io: &mut Io<'_>) -> R
     Reason::SUCCESS
 }
 
-/// Sanitizes an agent's reply subject. White space would corrupt the protocol line.
+/// Drops a reply subject that contains white space, which would corrupt the protocol line.
 fn as_reply(reply: &[u8]) -> &[u8] {
     if has_white_space(reply) { b"" } else { reply }
 }

@@ -1,13 +1,14 @@
 //! Retained messages (MQTT 5 §3.3.1.3). *Hot path* of such messages.
 //!
-//! A request that was delayed in an agent carries the wall-clock time at which it was made, so that
-//! it does not replace a later message. The log has the time of every other retained message. The
-//! times of late messages and of deletions are kept only in memory.
+//! A *late* request was delayed in an agent (a shard's relay to the session store). It carries the
+//! wall-clock time at which it was made, so that it does not replace a later message. The log has
+//! the time of every other retained message. The times of late messages and of deletions are kept
+//! only in memory.
 //!
 //! Invariants
 //! - Only a subject's last retained message counts, and an empty one means none. A crash before the
 //!   older ones are removed therefore resurrects nothing.
-//! - A message whose sender gets an acknowledgement never yields to a later one.
+//! - A message whose sender gets an acknowledgement is never dropped in favor of a later one.
 
 use crate::call_context::{Io, SECOND};
 use crate::messages::{Messages, Removal};
@@ -68,8 +69,8 @@ impl Late {
                 made_at,
                 ..
             } => (made_at.0, is_published.0),
-            // These never yield: subscribers only now receive the message, or the will of a
-            // displaced connection.
+            // These never yield to a later message, because subscribers receive them only now. For
+            // a claim, the message is the will of the displaced connection.
             Request::Inject { made_at, .. } => (made_at.0, false),
             Request::Claim { alone_since, .. } => (alone_since.0, false),
             _ => return None,
@@ -104,6 +105,8 @@ impl Retained {
         if earlier.is_none() && is_deletion {
             return self.note_retained(content.subject, is_deletion, io);
         }
+        // The messages before `end` are removed. For a deletion, that includes the empty message
+        // itself.
         let end = messages.append(&name, content, expiry, io) + u64::from(is_deletion);
         self.note_retained(content.subject, is_deletion, io);
         if let Some(SubjectState { count, last, .. }) = earlier {

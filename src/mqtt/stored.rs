@@ -20,8 +20,8 @@ pub fn session_state(number: u64, notes: &[Note<'_>]) -> (Vec<u8>, Vec<u8>) {
     (state_of(number), session.whole())
 }
 
-/// Reads an account's layout from the log of its first store. An unfinished spreading is ignored,
-/// because the old stores still have all the data.
+/// Reads an account's layout from the log of its first store. An unfinished spreading
+/// (repartitioning over more stores) is ignored, because the old stores still have all the data.
 pub fn layout_of(first: &Log) -> Layout {
     match PartitionState::of_log(first) {
         Some(PartitionState { family, count, .. }) if count > 1 => Layout { family, count },
@@ -48,8 +48,8 @@ impl StoredSession {
         self.0.as_group()
     }
 
-    /// Whether this session in an additional store belongs to the session `first` in the first
-    /// store.
+    /// Whether this session, read from an additional store, is the same session as `first`, read
+    /// from the first store.
     pub fn is_part_of(&self, first: &StoredSession) -> bool {
         self.0.id == first.0.id && self.0.stamp.birth == first.0.stamp.birth
     }
@@ -60,6 +60,7 @@ impl StoredSession {
 
     /// Whether the session expires some time after its connection ends.
     pub fn expires(&self) -> bool {
+        // The second deadline is the session's expiry.
         self.0.ends()[1].is_some()
     }
 

@@ -33,7 +33,7 @@ const SMALL_WILL_BYTES_MAX: usize = 4 << 10;
 const WILL_OVERDRAFT_BYTES_MAX: usize = 256 << 10;
 /// A store id for local wills. No session store has this id or its site.
 const ELSEWHERE: u64 = u64::MAX - 1;
-/// Time allowed for all agents of a partitioned server to reconnect.
+/// Time allowed for all agents (one per shard) of a partitioned server to reconnect.
 const LEAVE_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ pub(crate) struct Wills {
 #[derive(Debug, Default)]
 pub(crate) struct SettledWills {
     tokens: BTreeSet<u64>,
-    /// The tokens with their insertion times, oldest first.
+    /// The tokens with their wall-clock insertion times, oldest first.
     order: VecDeque<(u64, u64)>,
 }
 
@@ -113,7 +113,9 @@ impl Wills {
         let headers = &*stamped_headers(content, io.time.wall);
         let will = Content { headers, ..content };
         let next = io.log.next_sequence();
+        // No reply subject, and no "no responders" status.
         inject(core, b"", will, false, io);
+        // Nothing was appended, so the store may have rejected the will.
         if io.log.next_sequence() == next {
             self.retain_refused_will(core, will, io);
         }
@@ -200,8 +202,8 @@ impl Wills {
     }
 
     /// Called when a connection from a partitioned server takes over a session. If the session is
-    /// clean and also unreachable, it may have ended on that server, with its leave request still
-    /// pending on another channel.
+    /// clean and its agent is unreachable, the previous connection may have ended on that server,
+    /// with its leave request still pending on another channel.
     pub(crate) fn expect_local_will(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
         let session = &mut core.sessions[key];
         let agent = session.address.map(|(id, _)| &core.agents.by_id[&id]);
@@ -247,7 +249,8 @@ impl Wills {
         }
     }
 
-    /// Publishes one slice of the undecided wills whose leave requests have timed out.
+    /// Publishes one slice (a bounded amount) of the undecided wills whose leave requests have
+    /// timed out.
     #[inline]
     pub(crate) fn publish_late_wills(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
@@ -259,6 +262,7 @@ impl Wills {
             }
             io.log.meter.count(price::STORED);
             self.undecided.deadlines.pop_front();
+            // `Some(false)`: the will was neither cancelled nor published.
             self.decide_will(core, token, Some(false), io);
         }
         Rest::Idle

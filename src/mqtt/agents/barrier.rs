@@ -1,4 +1,6 @@
-//! A barrier: a round trip to the agents before a scan for retained messages. *Per subscription.*
+//! A barrier: a round trip from the session store to its agents, before it scans for retained
+//! messages. An *agent* relays between one shard's MQTT connections and the store, over an ordered
+//! *channel*. *Per subscription.*
 //!
 //! A shard routes a retained message to the subscribers that it knows, and then sends it to the
 //! session store. A subscription on another shard can race with that: it is too late for the
@@ -16,11 +18,11 @@ use super::Agents;
 use crate::store_protocol::records::AgentUpdate;
 use std::collections::BTreeSet;
 
-/// Barriers are numbered from 1.
+/// The state of the barriers, which are numbered from 1. `members` are the agents that take part.
 #[derive(Debug, Default)]
 pub(crate) struct Barriers {
     members: BTreeSet<u64>,
-    /// The members that have yet to pass the barrier `opened`.
+    /// The members that have yet to pass the barrier `last_opened`.
     awaited: BTreeSet<u64>,
     opened: u64,
     wanted: u64,
@@ -41,13 +43,14 @@ impl Barriers {
     /// Requests a barrier for a scan that starts now. Returns `None` if there is only one channel,
     /// which is ordered anyway.
     pub(super) fn request(&mut self, agents: &Agents) -> Option<u64> {
+        // Return early unless at least two members have connections.
         self.with_connections(agents).nth(1)?;
         self.wanted = self.opened + 1;
         Some(self.wanted)
     }
 
-    /// Opens the next barrier if one is wanted and none is open. Returns the last one that all have
-    /// passed.
+    /// Opens the next barrier if one is requested and none is open. Returns the last one that all
+    /// have passed.
     pub(super) fn advance(&mut self, agents: &mut Agents) -> u64 {
         if self.awaited.is_empty() && self.opened < self.wanted {
             self.opened += 1;

@@ -1,8 +1,9 @@
-//! A bounded set of patterns that over-approximates a larger set. *Per subscription.*
+//! A *cover*: a bounded set of subject patterns that matches everything that a larger set matches,
+//! and possibly more. *Per subscription.*
 //!
-//! The first patterns are kept exactly. Further patterns get wildcards at the tokens that vary
-//! most, so a million patterns `dev.<id>.cmd` collapse to `dev.*.cmd`, which still excludes
-//! `dev.<id>.state`.
+//! The first patterns are kept exactly. Further patterns are made *coarse*: they get wildcards at
+//! the tokens that vary most, so a million patterns `dev.<id>.cmd` collapse to `dev.*.cmd`, which
+//! still excludes `dev.<id>.state`.
 //!
 //! Invariant: the cover matches every subject of every pattern that was added and not removed.
 
@@ -23,7 +24,8 @@ pub(super) struct FilterCover {
     /// The exact patterns, with reference counts.
     exact: BTreeMap<Text, u64>,
     exact_weight: usize,
-    /// The coarse patterns. All are kept until the last pattern that any of them covers is removed.
+    /// The coarse patterns. They share one reference count, `coarse_refs`, and are all kept until
+    /// it drops to 0.
     coarse: BTreeSet<Text>,
     coarse_users: u64,
     /// The prefixes of the coarse patterns, each with the number of distinct tokens that follow it.
@@ -77,6 +79,8 @@ impl FilterCover {
         std::mem::take(&mut self.coarse).into_iter().collect()
     }
 
+    /// Generalizes a pattern token by token. A new token under a full prefix becomes `*`. At the
+    /// weight limit, the rest becomes `>`.
     fn coarsen(&mut self, pattern: &[u8]) -> Text {
         let mut coarse = Vec::new();
         for token in tokens(pattern) {

@@ -1,5 +1,7 @@
-//! Leases for agents. The session store informs its agents which filters have queues, and grants
-//! them leases under which they acknowledge all other messages themselves. *Per subscription.*
+//! Leases for agents. An agent relays between the MQTT connections of one shard and the session
+//! store. The store tells its agents which topic filters have queues, in which it keeps messages
+//! for sessions. While an agent holds a lease, it acknowledges all messages that match none of
+//! these filters itself. *Per subscription.*
 //!
 //! Invariants
 //! - A subscription with a queue is acknowledged only once every agent has confirmed its filter or
@@ -35,7 +37,8 @@ const BEHIND_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
-    /// The filters of clean sessions (index 0) and of persistent sessions (index 1).
+    /// The covers (bounded supersets) of the filters of clean sessions (index 0) and of persistent
+    /// sessions (index 1).
     covers: [FilterCover; 2],
     /// Incremented on each addition to the covers.
     version: u64,
@@ -60,7 +63,7 @@ struct Holder {
     until: Now,
     confirmed: u64,
     /// The version at the last grant on this channel. The agent must confirm it to get the next
-    /// grant, so a backlogged agent delays a response by at most two leases.
+    /// grant, so a backlogged agent delays a response by at most two lease durations.
     owed: u64,
     /// Whether the agent has received the filters on its current channel, and all changes since.
     is_briefed: bool,
@@ -179,6 +182,7 @@ impl Leases {
             before.filter(|until| *until > now)
         };
         match (before, self.peers_until) {
+            // `false` adds the pattern to the cover for clean sessions.
             (None, Some(_)) => self.cover(agents, b">", false, io),
             (Some(_), None) => self.uncover(agents, b">", false, io),
             _ => {}

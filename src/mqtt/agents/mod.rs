@@ -1,4 +1,7 @@
-//! The session store's side of the channels to its agents. *Hot path.*
+//! The session store's side of the channels to its agents. An agent relays between the MQTT
+//! connections of one shard and the store. A *channel* is an ordered sequence of records between
+//! the two, carried in NATS messages called *frames*. A *handle* identifies a connection on its
+//! agent. *Hot path.*
 //!
 //! Invariant: an agent lists exactly the sessions whose address refers to it.
 
@@ -20,8 +23,8 @@ use trunkline_log::MESSAGE_BYTES_MAX;
 /// An agent is considered lost after this much silence. While it has connections, it sends a frame
 /// every second.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// An agent with more unread bytes than this is dropped. It may exceed its credit by only one
-/// message.
+/// An agent with more unread bytes than this is dropped. An agent may exceed its flow-control
+/// credit by only one message.
 const UNREAD_BYTES_MAX: u64 = 2 * MESSAGE_BYTES_MAX as u64;
 
 #[derive(Debug)]
@@ -115,7 +118,8 @@ impl Agents {
         }
         agent.heard_at = now;
         agent.has_input = true;
-        // On a slow link, heartbeats queue up behind the frames of a long record.
+        // Also reply to large data frames. On a slow link, the agent's heartbeats queue up behind
+        // the frames of a long record.
         agent.owes_frame |= frame.kind != Kind::Data || frame.is_large();
         // The reply to `Open` carries no data, so that losing it costs the agent nothing.
         if frame.kind != Kind::Open && !std::mem::replace(&mut agent.is_welcomed, true) {
@@ -176,6 +180,7 @@ impl Agents {
                 let send = |frame: &[u8]| (io.say)(&io.log, [subject.as_bytes(), b"", b"", frame]);
                 agent.channel.flush(Kind::Data, io.payload_max, send);
             }
+            // Keep an agent listed while it has unprocessed input.
             agent.has_input
         });
     }

@@ -1,4 +1,5 @@
-//! Handles closed and lost connections, and session expiry (MQTT 5 §3.1.2.11.2). *Per connection.*
+//! Handles closed and lost connections, and session expiry (MQTT 5 §3.1.2.11.2). Connections reach
+//! the session store through an *agent* on their shard, over a *channel*. *Per connection.*
 
 use super::Connections;
 use crate::agents::{SILENCE_MAX, send_reset};
@@ -26,7 +27,8 @@ impl Connections {
             return;
         }
         let Some(key) = core.sessions.with_id(id) else {
-            // The connection may predate this session store.
+            // The connection may predate this session store. Publish its will anyway, but only
+            // once.
             if let Some(will) = will.filter(|_| self.wills.settled.insert(token, io.time.wall)) {
                 self.wills.publish_will(core, will.content, io);
             }
@@ -56,6 +58,7 @@ impl Connections {
         self.detach(core, key);
         let id = core.sessions[key].id.clone();
         let token = core.sessions[key].token;
+        // 0 would mean that a connection still owns the session.
         let left_at = io.time.wall.max(1);
         core.sessions.note(
             key,
@@ -70,6 +73,7 @@ impl Connections {
         if core.sessions[key].durable.is_none() || terms.expiry_seconds == 0 {
             return self.end(core, key, io);
         }
+        // `false`: the client may return, so requeue only where another member is connected.
         core.sessions.return_shared(key, false);
         // The messages queued for its shared subscriptions may now go to another session store.
         core.sessions.wake_with_groups(key);
@@ -98,6 +102,7 @@ impl Connections {
     /// Ends a session permanently, and publishes any pending will.
     pub(crate) fn end(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
         self.detach(core, key);
+        // `true`: the client will not return, so requeue to all its shared subscriptions.
         core.sessions.return_shared(key, true);
         self.subscriptions.unsubscribe_all(core, key, io);
         self.wills.publish_will_of(core, key, io);
@@ -116,7 +121,8 @@ impl Connections {
             agent.sessions.remove(&key);
         }
         if let Some(outgoing) = &mut session.outgoing {
-            // A client that resumes its session need not subscribe again.
+            // Keep the persisted scans for retained messages, because a client that resumes its
+            // session need not subscribe again.
             outgoing.scans.retain(|scan| scan.next.is_some());
             (outgoing.scans.iter_mut()).for_each(|scan| scan.is_inherited = true);
             outgoing.unmarked_bytes = 0;
@@ -124,6 +130,8 @@ impl Connections {
         }
     }
 
+    /// Detaches a session whose channel has ended, and gives its connection `RENEWAL_TIMEOUT` to
+    /// claim it again.
     fn await_renewal(&mut self, core: &mut Core, key: Key, time: Moment) {
         self.detach(core, key);
         core.sessions

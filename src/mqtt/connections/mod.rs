@@ -1,5 +1,7 @@
-//! Decides which connection owns a client id, and starts or resumes its session (MQTT 5 §3.1.4).
-//! *Per connection.*
+//! Decides which connection owns a client id, and starts or resumes its session (MQTT 5 §3.1.4). A
+//! *claim* is a connection's request for a client id. It arrives from the connection's *agent* (its
+//! shard's relay to the session store) over a *channel*, and is renewed if that channel ends. *Per
+//! connection.*
 //!
 //! ```text
 //!             claim              its channel ends
@@ -61,7 +63,8 @@ pub(crate) enum Arrival {
 }
 
 impl Connections {
-    /// Grants or rejects a claim. An additional store receives the first store's grant as `join`.
+    /// Grants or rejects a claim. If the account has several session stores, the first one decides,
+    /// and each other store receives that grant as `join`.
     pub(crate) fn claim(
         &mut self,
         core: &mut Core,
@@ -85,7 +88,8 @@ impl Connections {
             _ if claim.is_renewal => (0, false),
             _ => (io.time.wall, false),
         };
-        // The connection's dismissal may have been lost with a channel.
+        // The connection may have been taken over without learning of it, because the dismissal was
+        // lost with a channel.
         let is_displaced = claim.is_renewal && (known.is_some() || is_persistent)
             || is_late && known.is_some_and(|key| core.sessions[key].stamp.claimed_at > claimed_at)
             || self.wills.is_settled(claim.token);

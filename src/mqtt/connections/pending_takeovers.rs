@@ -1,13 +1,13 @@
-//! Claims that are deferred until the connection that owns their session has ended. *Per
-//! connection.*
+//! Claims (requests of new connections for a client id) that are deferred until the connection that
+//! owns their session has ended. *Per connection.*
 //!
 //! A client may send `DISCONNECT` and immediately reconnect on another shard or server. Its new
 //! claim can then overtake the leave request that cancels its will. The session store therefore
 //! first dismisses a connection that has a will, and grants the claim once that connection has
 //! left.
 //!
-//! Invariant: at most one claim is deferred per client id, and its agent still has the same
-//! channel.
+//! Invariant: at most one claim is deferred per client id, and the agent that relayed it still has
+//! the same channel to the store.
 
 use crate::agents::Agents;
 use crate::core::Core;
@@ -18,8 +18,8 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_protocols::protocol::mqtt::Reason;
 
-/// How long a claim waits for the old connection, whose server may be gone. Its will is then
-/// published.
+/// How long a claim waits for the old connection, whose server may be gone. After this time, the
+/// old connection's will is published.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]

@@ -1,11 +1,11 @@
-//! Orders the claims of a session that spans several session stores. The first store stamps each
-//! claim with a *turn* (an epoch), and the connection joins the other stores with that stamp. *Per
-//! connection.*
+//! Orders the claims (requests of connections for a client id) of a session that spans several
+//! session stores. The first store stamps each claim with an epoch (`Stamp::epoch`), and the
+//! connection joins the other stores with that stamp. *Per connection.*
 //!
 //! Invariants
-//! - The first store's turns increase monotonically, even across restarts and leader changes.
-//! - A store never grants a session to an earlier turn, and resumes it only if the *birth* (the
-//!   turn that created the session) matches.
+//! - The first store's epochs increase monotonically, even across restarts and leader changes.
+//! - A store never grants a session to an earlier epoch, and resumes it only if
+//!   `Stamp::birth_epoch`, the epoch that created the session, matches.
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -13,12 +13,13 @@ use crate::sessions::{Key, Session};
 use crate::store_protocol::records::{Claim, ConnectionEvent, Join, Stamp};
 use trunkline_protocols::protocol::mqtt::Reason;
 
-/// Width of the counter in a turn. The bits above it hold the first store's run number.
+/// Width of the counter in an epoch. The bits above it hold the first store's run number, which
+/// increases each time that the store starts.
 const TURN_BITS: u32 = 40;
 
 #[derive(Debug, Default)]
 pub(super) struct Stamps {
-    /// The turn of the last claim that this run stamped, or 0.
+    /// The epoch of the last claim that this run stamped, or 0.
     last_turn: u64,
 }
 

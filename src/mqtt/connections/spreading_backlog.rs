@@ -1,7 +1,9 @@
-//! Tracks sessions that still have messages from before the last spreading. *Per connection.*
+//! Tracks sessions that still have messages from before the last *spreading*, the redistribution of
+//! topics over more stores. *Per connection.*
 //!
-//! Their topics may now belong to another store. To preserve the order within each topic, a
-//! connection receives these messages before it lets the other stores send.
+//! Such a session is *lagging*. The topics of its old messages may now belong to another store. To
+//! preserve the order within each topic, a connection receives these messages before it lets the
+//! other stores send.
 //!
 //! Invariant: with several stores, a store sends nothing to a connection until the connection asks
 //! it to.
@@ -17,7 +19,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 
 /// Polling interval for lagging sessions. Other members may drain a shared subscription's queue
-/// without waking them.
+/// without waking the lagging session.
 const LAG_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
@@ -53,6 +55,7 @@ impl LaggingSessions {
         let session = &mut core.sessions[key];
         session.store = store;
         session.is_paused = store.is_some();
+        // With a single store, there are no grant details.
         store?;
         let ids = session.durable.iter().flat_map(|durable| &durable.accepted);
         ids.for_each(|id| id.write(accepted));
@@ -99,6 +102,8 @@ impl LaggingSessions {
     }
 }
 
+/// What a session still has from before the last spreading: packet identifiers outside this store's
+/// range, or messages.
 fn lag_of(core: &Core, key: Key) -> Lag {
     let session = &core.sessions[key];
     let since = core.partition.state.since;

@@ -14,6 +14,7 @@ pub(crate) fn handle_pubrec(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>)
     core.notify(key, |handle| ConnectionEvent::Release { handle, id });
 }
 
+/// Handles a `PUBACK` or `PUBCOMP`, which ends a delivery.
 pub(crate) fn note_done(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>) {
     if let Some(sent) = in_flight(core, key, id, io) {
         core.sessions.note(key, Note::Done { id });
@@ -23,9 +24,10 @@ pub(crate) fn note_done(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>) {
 
 fn finish(core: &mut Core, key: Key, sent: &Sent, now: Now) {
     core.messages.release_delivered(sent);
-    // A responsive client needs no resend yet. The timer is pushed back only once half of it has
-    // elapsed, which is precise enough.
+    // A responsive client needs no resend yet. The resend timer is pushed back only once half of it
+    // has elapsed, which is precise enough.
     let session = &core.sessions[key];
+    // Half of the resend interval, in nanoseconds.
     let half = u64::from(session.terms.resend_millis) * 500_000;
     if session.due < now.nanos() + half || session.in_flight().next().is_none() {
         core.sessions.set_due(key, None);

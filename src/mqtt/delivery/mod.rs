@@ -33,7 +33,7 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Runs one slice of deliveries.
+    /// Runs one slice (a bounded amount) of deliveries.
     pub(crate) fn deliver_some(
         &mut self,
         core: &mut Core,
@@ -69,6 +69,7 @@ impl Dispatcher {
                     core.sessions.park(key);
                     lag.review(core, key, io);
                 }
+                // The batch or the time is used up, so the session goes to the back of the queue.
                 None => core.sessions.wake(key),
             }
         }

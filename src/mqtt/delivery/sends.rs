@@ -27,7 +27,7 @@ use trunkline_log::{Lookup, Sequence};
 use trunkline_protocols::protocol::mqtt::topic;
 
 /// Maximum bytes of redelivered messages and retained QoS 0 messages between two flow-control
-/// marks.
+/// marks. After a mark, the session waits until its connection reports that it has drained them.
 const UNMARKED_BYTES_MAX: usize = 512 << 10;
 
 /// The outcome of one attempt to send.
@@ -45,8 +45,8 @@ pub fn from_of(id: &[u8]) -> u64 {
 
 impl Session {
     /// The subscriptions that want a message from the queue of `from`, which is this session or a
-    /// shared subscription. A clean session receives messages that originate outside `store_id`
-    /// from the router, so it needs no copies.
+    /// shared subscription. A clean session gets only the messages that were published at the store
+    /// `store_id`, because it receives all others directly from the router.
     fn subscribed_to(
         &self,
         from: &Session,
@@ -194,7 +194,7 @@ pub(super) fn send_queued(
     Step::Done
 }
 
-/// Sends a message for the first time. Returns its bytes.
+/// Sends a message for the first time. Returns its size in bytes.
 fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now) -> usize {
     let bytes = delivery.content.bytes();
     let qos = delivery.qos;

@@ -1,16 +1,17 @@
 //! Hands a shared subscription's messages over to another session store while no member is
 //! connected here.
 //!
-//! The session store asks which peer has a connected member, and offers that peer one batch at a
-//! time. Once the last member has left permanently, the queue is kept for a while, and goes to any
-//! session store that has a member.
+//! The session store asks which *peer* (the store of another JetStream) has a connected member, and
+//! *offers* that peer one batch at a time. The peer responds with a *receipt*. Once the last member
+//! has left permanently, the queue is kept for a while, and goes to any session store that has a
+//! member.
 //!
 //! Invariants
 //! - A message leaves its queue only when the other session store has it on disk.
 //! - An offer is accepted or rejected as a whole. While its receipt is outstanding, no member gets
 //!   a message.
-//! - If the receipt times out, the session store asks again before it offers again. It then repeats
-//!   the offer, and tries another session store only if the first stays silent.
+//! - If the receipt times out, the session store queries its peers again. It then repeats the
+//!   offer, and tries another session store only if the first stays silent.
 //! - A repeated offer gets the same receipt as the original, and is not stored twice.
 
 use super::sends::Step;
@@ -166,6 +167,7 @@ impl Handovers {
             let pause = SECOND << *questions;
             core.sessions
                 .set_due(shared, Some(io.time.now.nanos() + pause));
+            // `true` asks the peers to reply, which reveals a recipient.
             announce_queue(core, ALL, shared, true, io);
         }
         Some(Step::Idle)
@@ -267,6 +269,7 @@ fn store_offer(core: &mut Core, offer: &Offer<'_>, io: &mut Io<'_>) -> bool {
             && !has_white_space(it.subject)
             && it.bytes() <= MESSAGE_BYTES_MAX / 2
     };
+    // A conservative estimate of how much the log grows.
     let growth = 2 * offer.messages.len() as u64;
     let is_fit = rest.is_empty() && all.iter().all(is_valid) && growth <= io.room;
     let shared = core.sessions.with_members(offer.id).filter(|key| {

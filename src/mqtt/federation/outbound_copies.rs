@@ -1,8 +1,8 @@
 //! Sends message copies to the sessions of other JetStreams, behind leaf nodes or on nats-servers.
 //!
-//! Their streams and this session store subscribe to the subjects under which nats-server stores
-//! MQTT messages, and the copies carry nats-server's headers. With several stores, only the first
-//! subscribes, and forwards each copy to the store that owns its topic.
+//! Both the streams of those JetStreams and this session store subscribe to the subjects under
+//! which nats-server stores MQTT messages. The copies carry nats-server's headers. With several
+//! stores, only the first subscribes, and forwards each copy to the store that owns its topic.
 //!
 //! Invariant: a session store sends copies only of its own clients' messages, so copies never loop.
 
@@ -15,7 +15,7 @@ use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::{envelope, topic};
 
-/// The `PUBLISH` flags in hexadecimal, prefixed with a minus sign for a deletion.
+/// The header with the `PUBLISH` flags in hexadecimal, prefixed with a minus sign for a deletion.
 pub(crate) const FLAGS: &str = "Nmqtt-RFlags";
 const TOPIC: &str = "Nmqtt-RTopic";
 
@@ -42,6 +42,7 @@ pub(crate) fn copy_to_peers(core: &mut Core, content: Content<'_>, io: &Io<'_>) 
         && !topic.iter().any(u8::is_ascii_control)
     {
         let sign = if payload.is_empty() { "-" } else { "" };
+        // The QoS is in bits 1 and 2, and bit 0 is the retain flag.
         let flags = format!("{sign}{}", envelope.qos << 1 | 1);
         let mut block = headers::with(content.headers, TOPIC, &topic);
         block = headers::with(&block, FLAGS, flags.as_bytes());
@@ -54,8 +55,8 @@ pub(crate) fn copy_to_peers(core: &mut Core, content: Content<'_>, io: &Io<'_>) 
             core.output
                 .publish(&[RETAINED, subject].concat(), &block, payload);
         } else if envelope.qos == 0 {
-            // Other session stores retain this copy too. Only nats-server needs the further
-            // headers.
+            // The extra headers do not fit, so send a plain copy. Other session stores retain it
+            // too, because only nats-server needs those headers.
             core.output
                 .publish(&[QUEUED, subject].concat(), content.headers, payload);
         }

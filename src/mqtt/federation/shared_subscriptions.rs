@@ -5,7 +5,8 @@
 //! names them in the copy that it sends. Other session stores skip the named subscriptions. While
 //! the first store has no member to deliver to, it hands the message over
 //! (`shared_queue_transfer`). Session stores announce their queues to each other in
-//! [`PeerMessage`]s, so that unqueued members join a queue too.
+//! [`PeerMessage`]s, so that members that receive their messages without a queue start using one
+//! too.
 //!
 //! Invariant: a copy names only shared subscriptions whose queues hold the message. A peer message
 //! that is lost, or that an older session store does not receive, can therefore duplicate a message
@@ -45,6 +46,7 @@ pub(super) fn name_groups(
     if core.matched_groups.is_empty() {
         return None;
     }
+    // The leading minus sign tells the other stores to skip the listed subscriptions.
     let mut value = String::from("-");
     let named = core.matched_groups.iter().take(NAMED_MAX);
     value.extend(named.map(|key| mark_of(&core.sessions[*key].id)));
@@ -61,7 +63,7 @@ pub(crate) fn greet_peers(core: &mut Core, shared: Key, io: &Io<'_>) {
     }
 }
 
-/// Announces the queues that the last copy matched, unless they were announced recently.
+/// Announces the queues that the last incoming copy matched, unless they were announced recently.
 pub(crate) fn remind_peers(core: &mut Core, io: &Io<'_>) {
     for shared in std::mem::take(&mut core.matched_groups) {
         let remind_at = &mut core.sessions.handover(shared).remind_at;

@@ -25,11 +25,12 @@ use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 const SMALL_BYTES: u64 = 64 << 20;
 /// Retry interval for removing an expired retained message that awaits an acknowledgement.
 const RETRY_AFTER: u64 = 10 * SECOND;
+/// The estimated memory use of one scheduled expiry.
 const ENTRY_BYTES: u64 = 64;
 
 #[derive(Debug)]
 pub(crate) struct Expiries {
-    /// Times are nanoseconds since the Unix epoch.
+    /// The scheduled expiries. Times are nanoseconds since the Unix epoch.
     by_time: BTreeSet<(u64, Sequence)>,
     by_sequence: BTreeMap<Sequence, u64>,
     /// The messages that have not been scanned for their expiry yet.
@@ -148,7 +149,8 @@ impl Messages {
             if let Some(subject) = name.strip_prefix(QUEUED) {
                 self.remove_from_queues(patterns, sessions, failures, subject, sequence, io);
             } else if name.starts_with(RETAINED) {
-                // Removing the message cancels the retry.
+                // Schedule a retry in case the message cannot be removed yet. Removing it cancels
+                // the retry.
                 self.expiries.plan(sequence, io.time.wall + RETRY_AFTER);
                 let removal = Removal::Retained(name.clone(), sequence + 1);
                 self.removals.push_back(removal);

@@ -190,6 +190,7 @@ impl Messages {
                 Removal::Message(sequence) => Some(*sequence).filter(|it| io.log.contains(*it)),
                 Removal::Retained(name, end) => {
                     let first = io.log.subject(name).map(|(id, _)| io.log.first_of(id));
+                    // The subject exists, but its first sequence requires a disk read.
                     if first == Some(None) {
                         return Rest::Reading;
                     }
@@ -273,7 +274,7 @@ impl Messages {
             }
         }
         assert_eq!((*own_queued, pinned), (queued, &pins));
-        // An unreadable session holds an extra reference to all older messages.
+        // A session that recovery could not read holds an extra reference to all older messages.
         if !sessions.has_unreadable {
             let counted = needed.iter().map(|(sequence, it)| (*sequence, it.users));
             assert_eq!(

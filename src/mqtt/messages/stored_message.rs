@@ -41,7 +41,7 @@ impl<'a> Loaded<'a> {
             .is_some_and(|seconds| seconds <= self.age_seconds)
     }
 
-    /// Updates the expiry in `block` to the remaining time, for a store that restarts the
+    /// Updates the expiry in `header_block` to the remaining time, for a store that restarts the
     /// countdown.
     pub(crate) fn with_time_left(&self, block: Vec<u8>) -> Vec<u8> {
         let Some(seconds) = self.envelope.expiry else {
@@ -51,8 +51,8 @@ impl<'a> Loaded<'a> {
         headers::with(&block, "Nmqtt-Expiry", left.as_bytes())
     }
 
-    /// Builds one combined delivery for the subscriptions in `all`. Returns `None` if there are
-    /// none.
+    /// Builds one combined delivery for all of `subscriptions`. Returns `None` if there are none.
+    /// `ids` is a buffer for their subscription identifiers.
     pub(crate) fn delivery(
         &self,
         all: impl Iterator<Item = Subscribed>,

@@ -1,8 +1,9 @@
 //! The state of one client id. A shared subscription is also stored as a session, which no client
 //! owns.
 //!
-//! Queues are not stored in the log. Startup rebuilds them from the subscriptions, and from the
-//! messages after each session's position.
+//! A persistent session is stored in the log as a series of change records (`Note`s). Queues are
+//! not stored in the log. Startup rebuilds them from the subscriptions, and from the messages after
+//! each session's position.
 //!
 //! | file | contents |
 //! |---|---|
@@ -30,7 +31,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use trunkline_log::{SavedState, Sequence};
 use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
 
-/// A connection whose channel or session store has ended is considered lost after this time.
+/// After its channel to the store has ended, or the store has restarted, a connection has this long
+/// to claim its session again. It is then considered lost.
 pub(crate) const RENEWAL_WAIT: u64 = 30 * SECOND;
 
 impl Sent {
@@ -92,7 +94,8 @@ pub(crate) struct Outgoing {
     pub(crate) sizes: BTreeMap<u16, usize>,
     pub(crate) bytes: usize,
     pub(crate) scans: VecDeque<RetainedScan>,
-    /// Bytes sent since the last mark that do not count towards `bytes`: QoS 0 and resent messages.
+    /// Bytes sent since the last flow-control mark that do not count towards `bytes`: QoS 0 and
+    /// resent messages.
     pub(crate) unmarked_bytes: usize,
     pub(crate) awaits_drain: bool,
 }
@@ -100,6 +103,7 @@ pub(crate) struct Outgoing {
 #[derive(Debug, Default)]
 pub(crate) struct Durable {
     pub(crate) number: u64,
+    /// When the connection left, in nanoseconds since the Unix epoch. 0 while one owns the session.
     pub(crate) left_at: u64,
     /// Whether the session ends with its connection. Fixed before the session gets a queue.
     is_transient: bool,
@@ -108,10 +112,14 @@ pub(crate) struct Durable {
     /// Subscriptions that were replaced by a QoS 0 one while the queue may still hold their
     /// messages. Each has its pattern, and the first sequence that it did not receive.
     pub(crate) replaced: Vec<(Text, Subscribed, Sequence)>,
+    /// The session's position: the first sequence that may still be in its queue.
     pub(crate) next: Sequence,
     pub(crate) queue: VecDeque<Sequence>,
     pub(crate) queue_bytes: u64,
+    /// The packet identifiers of the client's QoS 2 publishes that await `PUBREL`.
     pub(crate) accepted: BTreeSet<u16>,
+    /// A shared subscription's messages that a member did not acknowledge. They are sent before the
+    /// queue.
     pub(crate) returned: VecDeque<Sequence>,
     /// A client's shared subscriptions, or a shared subscription's members.
     pub(crate) partners: VecDeque<Key>,
@@ -236,9 +244,10 @@ impl Session {
                     outgoing.in_flight.remove(place);
                 }
             }
+            // An `Addition` is a newer kind of change, which is stored as an unsubscription that
+            // earlier versions ignore.
             Note::Unsubscribed { group, mut pattern } if group == ADDITION => {
-                // An addition from a later version is ignored, just as earlier versions ignore
-                // these.
+                // An unknown addition from a later version is ignored.
                 match Addition::read(&mut pattern) {
                     Some(Addition::Stamped { stamp }) => self.stamp = stamp,
                     Some(addition) => self.outgoing.get_or_insert_default().apply(&addition),
@@ -252,7 +261,7 @@ impl Session {
         }
     }
 
-    /// Serializes the full state of a persistent session as notes.
+    /// Serializes the full state of a persistent session as `Note` change records.
     pub(crate) fn whole(&self) -> Vec<u8> {
         let mut state = Vec::new();
         let Some(durable) = &self.durable else {

@@ -20,6 +20,7 @@ impl SessionTable {
     /// Adds a session to the ready queue, if it can send.
     #[inline]
     pub(crate) fn wake(&mut self, key: Key) {
+        // A connected session, or a shared subscription, whose id starts with a null byte.
         let can_send = |it: &&mut Session| it.address.is_some() || it.id.starts_with(b"\0");
         if let Some(session) = self.get_mut(key).filter(can_send)
             && !std::mem::replace(&mut session.is_ready, true)
@@ -41,7 +42,7 @@ impl SessionTable {
     }
 
     /// Parks a session that has nothing more to send for now: frees its buffers, and wakes its
-    /// groups.
+    /// shared subscriptions.
     pub(crate) fn park(&mut self, key: Key) {
         let session = &mut self[key];
         let is_empty = |outgoing: &mut Box<Outgoing>| {
@@ -73,6 +74,7 @@ impl SessionTable {
 
     pub(crate) fn schedule_expiry(&mut self, key: Key, time: Moment) {
         let date = self[key].ends().into_iter().flatten().min();
+        // A deadline is at least 1, because 0 means that there is no timer.
         self.set_due(key, date.map(|date| time.when(date).nanos().max(1)));
     }
 

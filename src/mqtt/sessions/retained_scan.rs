@@ -35,9 +35,9 @@ enum Search {
     /// Lists the matching subjects from this cursor on. A persisted scan collects all of them
     /// first.
     Subjects(Listing, Vec<SubjectId>),
-    /// Walks the messages, if there are too many subjects to sort at once. A message replaced in
-    /// the meantime moves past the subscription's start, so `end` is fixed only when the scan gets
-    /// there.
+    /// Walks the messages, if there are too many subjects to sort at once. The replacement of a
+    /// retained message gets a sequence after the subscription's start. So `end` is only fixed once
+    /// the scan reaches that start.
     Messages {
         from: Sequence,
         end: Option<Sequence>,
@@ -65,7 +65,7 @@ impl RetainedScan {
         }
     }
 
-    /// The scan's representation in the log, if it is persisted.
+    /// The change record that represents the scan in the log, if the scan is persisted.
     pub(crate) fn saved(&self) -> Option<Addition<'_>> {
         Some(Addition::ScanBegun {
             subscription: self.subscribed.to(b"", &self.pattern),
@@ -91,6 +91,8 @@ impl RetainedScan {
 
     fn search_subjects(&mut self, mut at: Listing, mut subjects: Vec<SubjectId>, log: &Log) {
         let is_all = log.subjects(&self.filter, &mut at, &mut subjects);
+        // A scan that is not persisted sends as it finds. A persisted one first collects all
+        // subjects, or switches to walking the messages if there are too many.
         self.search = match self.next {
             _ if is_all => Search::Done,
             None => Search::Subjects(at, Vec::new()),
@@ -109,7 +111,7 @@ impl RetainedScan {
             .filter_map(|id| Some((log.subject_state(id)?.last, id)));
         self.found.extend(lasts.filter(|(last, _)| *last >= first));
         self.found.sort_unstable_by_key(|(last, _)| Reverse(*last));
-        // A subject id that was reused between two slices may have been found twice.
+        // A subject id that was reused between two calls may have been found twice.
         self.found.dedup();
     }
 

@@ -7,10 +7,10 @@ use super::{Durable, Key};
 use crate::store_protocol::records::{Note, Sent};
 use trunkline_log::Sequence;
 
-/// Maximum number of messages in an offer.
+/// Maximum number of messages in an offer, a batch that is handed over to another session store.
 pub(crate) const OFFERED_MAX: usize = 128;
-/// Number of queries for a taker over which the pause doubles, starting at two seconds. A queue
-/// without members then ends, after about a minute in total.
+/// The backoff between queries for a recipient starts at two seconds, and doubles for this many
+/// queries. After them, about a minute in total, a queue without members is removed.
 pub(crate) const QUESTIONS_MAX: u32 = 5;
 /// After this many receipt timeouts, an offer's messages may go to another session store.
 const RECEIPT_TIMEOUTS_MAX: u32 = 4;
@@ -24,13 +24,13 @@ pub(crate) struct HandoverState {
     pub(crate) taker: Option<u64>,
     /// The messages of the last offer, until its receipt arrives.
     pub(crate) offered: Vec<Sequence>,
-    /// The session store that received that offer. `number` identifies the offer.
+    /// The session store that received that offer. `offer_number` identifies the offer.
     pub(crate) offered_to: u64,
     pub(crate) number: u64,
     /// Number of timeouts since the offer was sent.
     pub(crate) silences: u32,
     pub(crate) awaits_receipt: bool,
-    /// Number of unanswered queries for a taker.
+    /// Number of unanswered queries for a recipient.
     pub(crate) questions: u32,
     /// The earliest time at which an incoming copy triggers another announcement of the queue.
     pub(crate) remind_at: u64,
@@ -61,14 +61,14 @@ impl SessionTable {
         self.connected_members(shared).next().is_some()
     }
 
-    /// Whether the last member has left. Never true while a session is unreadable, as it may be a
-    /// member.
+    /// Whether the last member has left. Always `false` if recovery could not read some session,
+    /// because that session may be a member.
     pub(crate) fn is_deserted(&self, shared: Key) -> bool {
         self.partners(shared).next().is_none() && !self.has_unreadable
     }
 
-    /// Whether a session currently accepts messages. A shared subscription does not while all its
-    /// members have QoS 0 and are offline.
+    /// Whether a session currently accepts messages. A shared subscription accepts none while all
+    /// its members have QoS 0 and are offline.
     #[inline]
     pub(crate) fn takes_messages(&self, key: Key) -> bool {
         let Some((group, pattern)) = self[key].as_group() else {

@@ -3,7 +3,8 @@
 //!
 //! Invariants
 //! - Each index contains exactly the sessions that have its kind of key.
-//! - A persistent session changes only through [`Note`]s, both during recovery and at run time.
+//! - A persistent session changes only through [`Note`]s, its change records in the log, both
+//!   during recovery and at run time.
 
 use super::{Durable, Key, Session};
 use crate::call_context::Io;
@@ -69,7 +70,8 @@ impl SessionTable {
         self.slab.get_mut(key)
     }
 
-    /// Sets a session's address: the agent and handle of the connection that has its token.
+    /// Sets a session's address: the agent (a shard's relay to the store) of the connection that
+    /// has its token, and the connection's handle on that agent.
     pub(crate) fn connect(&mut self, key: Key, address: (u64, u64)) {
         let session = &mut self.slab[key];
         session.address = Some(address);
@@ -132,6 +134,7 @@ impl SessionTable {
             ..Session::default()
         });
         if is_persistent {
+            // `false`: the session is not transient, and so outlives its connection.
             self.keep(key, false, io);
         }
         key
@@ -165,6 +168,8 @@ impl SessionTable {
         }
     }
 
+    /// Records a newer kind of change. It is stored as an unsubscription, which earlier versions
+    /// ignore.
     pub(crate) fn note_addition(&mut self, key: Key, addition: &Addition<'_>) {
         let group = ADDITION;
         let pattern = &*packed(addition);
@@ -205,6 +210,7 @@ impl SessionTable {
             .is_transient
     }
 
+    /// Handles a `PUBREL`, which frees the packet identifier of a QoS 2 publish.
     pub(crate) fn free_id(&mut self, key: Key, id: u16) -> Reason {
         if !self[key]
             .durable

@@ -5,7 +5,8 @@ use crate::store_protocol::layout::ids_of;
 
 /// A client with this many unacknowledged bytes is sent no further message.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
-/// Byte limits for a session are capped at the size of its connection's outbox divided by this.
+/// Byte limits for a session are capped at the size of its connection's outbox (send buffer)
+/// divided by this.
 const OUTBOX_PARTS: usize = 8;
 
 impl Session {
@@ -14,6 +15,7 @@ impl Session {
         (self.outbox_bytes_max as usize / OUTBOX_PARTS).clamp(1, usual)
     }
 
+    /// Whether the session is connected, has nothing to resend, and is below its in-flight limits.
     pub(crate) fn has_window(&self) -> bool {
         let ids = ids_of(self.store);
         let max = self.terms.in_flight_max.clamp(1, ids.end() - ids.start());

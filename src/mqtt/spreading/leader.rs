@@ -1,8 +1,10 @@
-//! The first session store coordinates the spreading of its account over more stores. *Control
-//! path.*
+//! The first session store coordinates the *spreading* (repartitioning) of its account's topics
+//! over more stores. `count` is the number of stores that own topics, and `target` the number that
+//! will. *Control path.*
 //!
-//! 1. An agent requests more stores. If the account's limits allow that many streams, the first
-//!    store has them created, and keeps serving until each has reported.
+//! 1. An agent (a shard's relay to the stores) requests more stores. If the account's limits allow
+//!    that many streams, the first store has them created, and keeps serving until each has
+//!    reported.
 //! 2. The first store persists the target, which is the point of no return, and designates the
 //!    senders one at a time.
 //! 3. Once every new store has reported a transfer from every sender, the first store persists the
@@ -26,8 +28,8 @@ use trunkline_jetstream::errors;
 
 /// How long a request for more stores stays valid. An agent repeats it every second.
 const SPREAD_REQUEST_TTL: Duration = Duration::from_secs(5);
-/// If the requesting agent has no channel yet, how long new channels are held back for the
-/// spreading, which would otherwise interrupt their devices.
+/// If the requesting agent has no channel yet, new channels are held back for at most this long.
+/// Otherwise the spreading would interrupt their devices right after they connect.
 const HOLD_MAX: Duration = Duration::from_secs(3);
 const CREATE_EVERY: Duration = Duration::from_secs(1);
 /// If the account's limits are not reported within this time, the streams are created anyway.
@@ -77,6 +79,7 @@ impl SpreadLeader {
     fn silent(&self, count: u8, now: Now) -> Stores {
         let reports = self.reports.iter();
         let heard = reports.filter(|(_, (_, at))| now.since(*at) < REPORT_TTL);
+        // A `StoreSet` is a bitmask. `& !1` excludes the first store.
         heard.fold(before(count) & !1, |rest, (index, _)| rest & !(1 << index))
     }
 
@@ -240,7 +243,7 @@ impl Spreading {
         self.send_plan(core, before(plan.target), plan.count < plan.target, io);
     }
 
-    /// Runs the coordinator's next step. Returns the delay until it should run again.
+    /// Runs the first store's next step. Returns the delay until it should run again.
     pub(super) fn lead(
         &mut self,
         core: &mut Core,
@@ -255,6 +258,8 @@ impl Spreading {
         }
         let plan = self.plan(core, true);
         let leader = &self.leader;
+        // `Some(None)` means that all transfers are complete, and `None` that some report is
+        // missing.
         match leader.lacking(&state).map(|it| each(it).next()) {
             Some(None) => {
                 let count = plan.target;
@@ -323,6 +328,8 @@ impl Spreading {
             self.send_plan(core, before(target), true, io);
         } else {
             if wish.creates_from.is_some_and(|at| at <= now) {
+                // Until JetStream has accepted a stream, also request that of store 1, to find out
+                // whether it does.
                 self.create(silent | Stores::from(!is_allowed) << 1, now);
             }
             if is_repeat {

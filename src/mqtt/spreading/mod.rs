@@ -55,7 +55,8 @@ const NO_SENDER: u8 = u8::MAX;
 /// Retransmission interval of the stores' messages while an account is being spread.
 const REPEAT_EVERY: Duration = Duration::from_millis(100);
 const ASK_FOR_PLAN_EVERY: Duration = Duration::from_secs(1);
-/// An agent that ignores the layout for this long is assumed to run an earlier release.
+/// An agent (a shard's relay to the stores) that ignores the layout (the division of topics among
+/// the stores) for this long is assumed to run an earlier release.
 const IGNORED_FOR: Duration = Duration::from_secs(3);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 const UNAWARE_MAX: usize = 1024;
@@ -104,6 +105,7 @@ impl Spreading {
         let layout = core.partition.layout();
         let now = io.time.now;
         let known = match frame.kind {
+            // A plain `Open` frame carries no layout, and so assumes a single store.
             Kind::Open => Some(Layout::ONE),
             _ => frame.record(),
         };
@@ -192,7 +194,8 @@ impl Spreading {
         }
     }
 
-    /// Runs a follower's next step. Returns the delay until it should run again.
+    /// Runs the next step of a store other than the first. Returns the delay until it should run
+    /// again.
     fn follow_lead(
         &mut self,
         core: &mut Core,
@@ -209,6 +212,7 @@ impl Spreading {
         if plan.is_some_and(|it| it.wants_report) {
             send_report(core, false, io);
         } else if !is_serving && (is_repeat || is_first_run) {
+            // `true` asks the first store for its plan.
             send_report(core, true, io);
         }
         if core.partition.index < core.partition.state.target {
@@ -258,8 +262,9 @@ impl Spreading {
         }
     }
 
-    /// The first store's stream was recreated, so the sessions here are orphans and are ended.
-    /// Retained messages are kept, as is needed after all streams are restored from their backups.
+    /// Switches to another *family*, which identifies one incarnation of the first store's stream.
+    /// That stream was recreated, so the sessions here are orphans and are ended. Retained messages
+    /// are kept, because the family also changes when all streams are restored from their backups.
     fn change_family(
         &mut self,
         core: &mut Core,

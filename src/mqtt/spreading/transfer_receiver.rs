@@ -1,5 +1,5 @@
-//! A new session store receives its sessions, wills and retained messages. *Once for each
-//! spreading.*
+//! A new session store receives its sessions, wills and retained messages. This happens when the
+//! account's topics are spread (repartitioned) over more stores. *Once for each spreading.*
 //!
 //! Invariant: once a sender has finished, the store accepts nothing more from it.
 
@@ -29,18 +29,20 @@ pub(crate) fn take_session(
         return;
     }
     io.log.meter.count(price::SESSION);
-    // Also match by token: an additional store has no stamp for a clean session that claimed its id
-    // there directly.
+    // The stamp identifies a session's incarnation. Also match by the connection's token, because a
+    // store other than the first has no stamp for a clean session that connected to it directly.
     let is_it = |own: &Session| {
         own.stamp.birth == transferred.stamp.birth || own.token == transferred.token
     };
     // After a crash, a later connection may have been granted by the first store only. That
-    // connection never got a `CONNACK`, and the sender still owes the will of its predecessor. If
-    // the later session was clean, the first store has no session at all.
+    // connection never got a `CONNACK`, and the sender has yet to publish the will of the previous
+    // connection. If the later session was clean, the first store has no session at all.
     let owes_will = transferred.will.is_some() && transferred.left_at.is_some();
     let owes_earlier_will = |own: &Session| {
         owes_will && transferred.token != own.token && transferred.stamp.turn < own.stamp.turn
     };
+    // `from` is the sender's index. Sessions come from the first store (0). The other senders add
+    // only wills and scans.
     let key = match core.sessions.with_id(transferred.id) {
         Some(key) if from > 0 && owes_earlier_will(&core.sessions[key]) => {
             set_holder(&mut core.sessions[key], transferred);
@@ -95,7 +97,7 @@ fn begin_transferred(
     key
 }
 
-/// Sets a session's current or last owning connection to that at the sender.
+/// Copies the session's current or last owning connection from the sender's state.
 fn set_holder(session: &mut Session, transferred: &TransferredSession<'_>) {
     session.apply(&Note::Held {
         id: transferred.id,

@@ -1,8 +1,10 @@
-//! A session store sends the new stores their sessions, wills and retained messages, and then
-//! removes those that have moved. *Once for each spreading.*
+//! The sending side of a spreading (an increase in the number of an account's session stores).
+//! *Once for each spreading.* An existing store sends sessions, wills and retained messages to the
+//! new stores, and then removes the retained messages that have moved.
 //!
-//! The sender connects to each new store over a channel, as an agent does. The first store sends
-//! all sessions. Later senders only add wills and unfinished scans to them.
+//! The sender connects to each new store over a channel, as an agent (a shard's proxy for its MQTT
+//! clients) does. The first store sends all sessions. Later senders only add wills and unfinished
+//! scans of retained messages to those sessions.
 //!
 //! Invariant: the sender is paused, so after any failure it can resend the same data from the
 //! start.
@@ -94,12 +96,13 @@ impl Spreading {
         own.is_open = true;
         own.heard_at = now;
         let mut input = own.channel.lend_input();
+        // Discard the records. The sender only needs the channel's flow control.
         while input.next_record().is_some() {}
         own.channel.give_back(input);
     }
 
-    /// Runs one slice of the transfer. With `is_repeat`, sends each new store a frame even without
-    /// data.
+    /// Runs one slice (a bounded amount of work) of the transfer. With `is_retry`, sends each new
+    /// store a frame even without data.
     pub(super) fn send_some(&mut self, core: &mut Core, is_repeat: bool, io: &mut Io<'_>) -> Rest {
         let mut transfer = self.transfer.take().expect("the caller has looked");
         let is_silent = |it: &Receiver| io.time.now.since(it.heard_at) > SILENCE_MAX;
@@ -188,6 +191,7 @@ fn transfer_session(core: &Core, key: Key, transfer: &mut Transfer, io: &Io<'_>)
     let from = core.partition.index;
     let mut subscriptions = Vec::new();
     let mut scans = Vec::new();
+    // Only the first store sends subscriptions.
     let durable = session.durable.iter().filter(|_| from == 0);
     for (subscription, _) in durable.flat_map(|durable| durable.subscriptions()) {
         subscription.write(&mut subscriptions);

@@ -1,6 +1,9 @@
-//! The session store, which owns all components and runs them in order. *Hot path.*
+//! The session store, which keeps an account's MQTT sessions in a stream. This file owns its
+//! components and runs them in order. Clients reach the store through agents, one per shard. *Hot
+//! path.*
 //!
-//! Invariant: a call never leaves a change half done, so a commit batch contains all of it or none.
+//! Invariant: a call never leaves a change half done, so a commit batch (the changes that the
+//! stream writes at once) contains the whole change or none of it.
 
 mod recovery;
 mod requests;
@@ -29,7 +32,8 @@ pub struct SessionStore {
     dispatcher: Dispatcher,
     copies: WaitingCopies,
     spreading: Spreading,
-    /// During recovery: the states not yet read, and then the next message to scan.
+    /// During recovery: the names of the saved states that are still unread, and the sequence of
+    /// the next message to scan (0 until all states are read).
     loading: Option<(Vec<Box<[u8]>>, Sequence)>,
 }
 
@@ -47,6 +51,7 @@ impl SessionStore {
     /// Creates the account's store with the given index.
     pub fn with_index(index: u8, log: &Log, created: i64, seed: u64) -> SessionStore {
         let state = PartitionState::of_log(log).map(|_| 0);
+        // Recovery reads only the sessions' states, so the partition's state is left out.
         let states = log.states().keys();
         let states = states.filter(|name| is_state(name) && number_in(name) != state);
         let core = Core::new(index, log, created.unsigned_abs(), seed);
@@ -69,7 +74,7 @@ impl SessionStore {
         self.loading.is_none()
     }
 
-    /// Runs one slice of the pending work.
+    /// Runs one slice (a bounded amount) of the pending work.
     pub fn run(&mut self, io: &mut Io<'_>) -> Rest {
         if !self.is_loaded() {
             return self.load_some(io);
@@ -105,8 +110,8 @@ impl SessionStore {
                 ));
             rest = rest.or(self.spreading.sweep_some(&mut self.core, io));
         }
-        // A sender defers removals, because it must keep the empty messages that mark deleted
-        // retained ones.
+        // A store that is transferring data to new stores defers removals, because it must keep the
+        // empty messages that mark retained messages as deleted.
         if is_serving || self.core.partition.is_receiving() {
             rest = rest.or(self.core.messages.remove_some(&self.core.partition, io));
         }
@@ -146,6 +151,7 @@ impl SessionStore {
 
     /// Estimates the memory used by the queues, and by the persistent sessions.
     pub fn bytes(&self) -> (u64, u64) {
+        // Estimates 512 bytes per session and 384 per subscription.
         let sessions = self.core.sessions.by_number.len() as u64 * 512
             + self.connections.subscriptions.count * 384;
         (
@@ -154,8 +160,8 @@ impl SessionStore {
         )
     }
 
-    /// Enables copies, for a server with links. `site` is a non-zero id that distinguishes its
-    /// JetStream from others.
+    /// Enables the exchange of message copies with other JetStreams, on a server with links. `site`
+    /// is a non-zero id that distinguishes this server's JetStream from the others.
     pub fn join(&mut self, site: u32) {
         self.core.partition.set_site(site);
     }

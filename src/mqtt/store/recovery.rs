@@ -14,7 +14,7 @@ use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Filter, Found, Sequence};
 
 impl SessionStore {
-    /// Runs one slice of recovery.
+    /// Runs one slice (a bounded amount) of recovery.
     pub(super) fn load_some(&mut self, io: &mut Io<'_>) -> Rest {
         let (mut states, mut next) = self.loading.take().expect("it loads");
         let slice = io.log.slice();
@@ -23,6 +23,7 @@ impl SessionStore {
         {
             self.load_session(&name, io);
         }
+        // Sequence 0 means that the scan of the queued messages has not started.
         if states.is_empty() && next == 0 {
             self.join_groups(io);
             next = 1;
@@ -91,6 +92,7 @@ impl SessionStore {
         }
     }
 
+    /// Registers the shared subscriptions of all loaded sessions.
     fn join_groups(&mut self, io: &mut Io<'_>) {
         for key in self
             .core
@@ -112,6 +114,7 @@ impl SessionStore {
         }
     }
 
+    /// Rebuilds the sessions' queues from the log, starting at `next_sequence`.
     fn load_queues(&mut self, next: &mut Sequence, io: &mut Io<'_>) -> Rest {
         let all = [QUEUED, b">"].concat();
         let filter = Filter::new(Pattern::new(&all));
@@ -137,6 +140,7 @@ impl SessionStore {
                 .meter
                 .count(price::STORED + takers.len() * price::LOOK_UP);
             takers.retain(|key| self.core.sessions.wants(*key, subject, sequence));
+            // An unreadable session may want any message, so keep them all.
             if self.core.sessions.has_unreadable {
                 self.core.messages.acquire(sequence);
             }

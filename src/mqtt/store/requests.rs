@@ -1,4 +1,5 @@
-//! Receives frames from agents, and dispatches each request to its handler. *Hot path.*
+//! Receives frames from agents (each shard's proxy for its MQTT clients), and dispatches each
+//! request to its handler. *Hot path.*
 
 use super::SessionStore;
 use crate::agents::send_reset;
@@ -48,6 +49,8 @@ impl SessionStore {
         }
     }
 
+    /// Passes a frame to its agent's channel. Replies with a reset if the channel is unknown or
+    /// broken.
     fn handle_frame(&mut self, frame: Frame<'_>, io: &mut Io<'_>) {
         let id = frame.agent;
         let now = io.time.now;
@@ -72,7 +75,7 @@ impl SessionStore {
         send_reset(id, frame.generation, io);
     }
 
-    /// Handles one slice of the pending requests.
+    /// Handles pending requests, up to one slice (a bounded amount of work) per agent.
     pub(super) fn process_requests(&mut self, io: &mut Io<'_>) -> Rest {
         let ids: Vec<u64> = self.core.agents.with_output.iter().copied().collect();
         let mut rest = Rest::Idle;
@@ -94,6 +97,8 @@ impl SessionStore {
                 has_input = record.is_some();
                 let bytes = record.map_or(0, <[u8]>::len);
                 io.log.meter.count(price::STORED + bytes / price::COPIED);
+                // `Some(None)` is a record that cannot be parsed, and `None` is the end of the
+                // input.
                 match record.map(|mut bytes| Request::read(&mut bytes)) {
                     Some(Some(request)) => {
                         self.core.retained.late = Late::of(&request);

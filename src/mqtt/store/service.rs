@@ -1,4 +1,5 @@
-//! Runs the session store as the service of its stream. *Hot path* of MQTT.
+//! Runs the session store as the service of its stream: a state machine that keeps its data in the
+//! stream's log, and runs on the stream's leader. *Hot path* of MQTT.
 
 use super::{SessionStore, is_readable};
 use crate::call_context::Io;
@@ -51,19 +52,21 @@ impl ServiceFactory for MqttFactory {
     }
 }
 
-/// Frames from agents, on the session store's own subject and on that of the domain.
+/// Frames from agents (each shard's proxy for its MQTT clients), on the session store's plain
+/// subject and on its subject in the JetStream domain.
 const AGENTS: StreamSubscription = subscription(0, Traffic::Frames);
 const AGENTS_OF_DOMAIN: StreamSubscription = subscription(1, Traffic::Frames);
-/// Copies of messages from MQTT clients elsewhere: queued and retained ones.
+/// Copies of queued and retained messages from MQTT clients that use another JetStream.
 const QUEUED_COPIES: StreamSubscription = subscription(2, Traffic::Copies);
 const RETAINED_COPIES: StreamSubscription = subscription(3, Traffic::Copies);
-/// Messages from other session stores: broadcasts, and those addressed to this store.
+/// Messages from the session stores of other JetStreams: broadcasts, and those addressed to this
+/// store.
 const PEERS_TO_ALL: StreamSubscription = subscription(4, Traffic::Copies);
 const PEERS_TO_OWN: StreamSubscription = subscription(5, Traffic::Copies);
 /// Receives no messages. Its existence shows agents that this run of the session store is alive.
 const WITNESS: StreamSubscription = subscription(6, Traffic::Frames);
-/// Traffic from the account's other stores: control messages, and their frames as senders and as
-/// receivers.
+/// Traffic from the account's other stores: control messages, frames from stores that transfer data
+/// to this one, and frames from stores that receive this one's transfer.
 const SIBLINGS: StreamSubscription = subscription(7, Traffic::Siblings);
 const SENDERS: StreamSubscription = subscription(8, Traffic::Siblings);
 const RECEIVERS: StreamSubscription = subscription(9, Traffic::Siblings);
@@ -127,6 +130,7 @@ impl Service for MqttService {
             self.effects
                 .extend(effects.filter(|_| server.site.is_some()));
         }
+        // Whether anyone else subscribes to the copies of messages.
         let has_listeners = index == 0
             && store.core.partition.has_peers()
             && context.clients.has_further_recipient(SOME_COPY);
@@ -140,6 +144,7 @@ impl Service for MqttService {
             return rest;
         }
         let witness = store.core.leases.witness;
+        // Resubscribe whenever the peer id changes.
         if store.core.partition.has_peers()
             && std::mem::replace(&mut self.peer_id, store.core.partition.peer_id()) != self.peer_id
         {
@@ -280,7 +285,8 @@ fn request_for_limits(witness: u64) -> StreamEffect {
     })
 }
 
-/// Builds the request to create an additional stream, with the replicas and placement of the first.
+/// Builds the request to create an additional stream, with the replicas and placement of the first
+/// store's stream.
 fn creation_of(index: u8, first: &StreamConfig, witness: u64) -> StreamEffect {
     let mut config = stream_config_of(index, first.num_replicas.try_into().unwrap_or(1));
     if let Some(placement) = &first.placement {

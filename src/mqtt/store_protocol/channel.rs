@@ -1,5 +1,5 @@
-//! A bidirectional byte stream between an agent and its session store, carried in NATS messages.
-//! *Hot path.*
+//! A bidirectional byte stream between an agent (a shard's proxy for its MQTT clients) and its
+//! session store, carried in NATS messages. *Hot path.*
 //!
 //! ```text
 //! frame: kind | agent | generation | offset of its bytes | bytes consumed from the peer | bytes
@@ -21,6 +21,7 @@ const CREDIT_BYTES: u64 = 2 << 20;
 /// Maximum frame size. Frames double as heartbeats, so even a slow link must carry one in a few
 /// seconds.
 const FRAME_BYTES_MAX: usize = 64 << 10;
+/// One byte for the kind, and four varints of up to 10 bytes each.
 const HEAD_BYTES_MAX: usize = 41;
 /// An empty buffer with more capacity than this is freed.
 const BUFFER_BYTES_KEPT: usize = 64 << 10;
@@ -34,8 +35,8 @@ pub enum Kind {
     Beat,
     /// The session store has no such channel.
     Reset,
-    /// Like `Open`, with the layout of an account that is spread. Earlier releases ignore this kind
-    /// and the following ones.
+    /// Like `Open`, with the layout of an account that is spread over several session stores.
+    /// Earlier releases ignore this kind and the following ones.
     OpenSpread,
     /// The first store's reply to an agent that has a different layout.
     Layout,
@@ -100,8 +101,8 @@ pub(crate) fn transfer_subject(index: u8) -> String {
     format!("{}.{index}.gifts", store_subject(""))
 }
 
-/// The generation of a channel to the store with this index. It encodes the index, so that the
-/// replies of all stores can share one subject.
+/// The generation of a channel to the store with this index. The generation encodes the index, so
+/// that the replies of all stores can share one subject.
 pub fn generation_of(number: u64, index: u8) -> u64 {
     number * u64::from(SESSION_STORES_MAX) + u64::from(index)
 }
@@ -207,8 +208,8 @@ impl Channel {
         self.output[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// Overwrites the record that ends at offset `end`. It must be unsent, and have the same
-    /// length.
+    /// Overwrites the record that ends at offset `end`. That record must be unsent, and as long as
+    /// `record`.
     pub fn amend(&mut self, end: u64, record: &[u8]) {
         let end = end.checked_sub(self.sent).and_then(|it| it.try_into().ok());
         let end: usize = end.expect("the record is not sent");
@@ -266,6 +267,7 @@ impl Channel {
         std::mem::take(&mut self.input)
     }
 
+    /// Takes the receive buffer back, or frees it if it is large and fully consumed.
     pub fn give_back(&mut self, input: Input) {
         if input.read < input.bytes.len() || input.bytes.capacity() <= BUFFER_BYTES_KEPT {
             self.input = input;

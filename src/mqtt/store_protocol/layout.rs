@@ -3,7 +3,7 @@
 //!
 //! Invariants
 //! - The hash function never changes, because stored data and other servers depend on it.
-//! - When the count increases, a topic either stays or moves to one of the new stores.
+//! - When the number of stores increases, a topic either stays or moves to one of the new stores.
 
 use super::records::Layout;
 use super::stream_schema::STREAM;
@@ -20,7 +20,7 @@ pub type Stores = u32;
 const IDS_APART: u16 = KEPT_ID_MAX / SESSION_STORES_MAX as u16 + 1;
 
 impl Layout {
-    /// The layout of an account that was never spread.
+    /// The layout of an account that was never spread over several stores.
     pub const ONE: Layout = Layout {
         family: 0,
         count: 1,
@@ -58,7 +58,7 @@ impl Layout {
     }
 }
 
-/// The set of stores below `index`.
+/// The set of stores whose indexes are less than `index`.
 #[inline]
 pub fn before(index: u8) -> Stores {
     Stores::MAX
@@ -72,6 +72,7 @@ pub fn each(mut stores: Stores) -> impl Iterator<Item = u8> {
     std::iter::from_fn(move || {
         let index = u8::try_from(stores.trailing_zeros()).ok();
         let index = index.filter(|_| stores != 0)?;
+        // Clear the lowest set bit.
         stores &= stores - 1;
         Some(index)
     })

@@ -1,11 +1,12 @@
-//! An agent's copy of the filters that have queues, and the lease that lets it rely on that copy.
+//! An agent's copy of the topic filters for which the session store queues messages, and the lease
+//! that lets the agent rely on that copy. An agent acts for an account's MQTT clients on one shard.
 //! *Hot path.*
 //!
-//! While it holds a lease, a shard acknowledges a message locally if no filter matches it.
+//! While it holds a lease, an agent acknowledges a message locally if no filter matches it.
 //! `agents::leases` has the session store's side.
 //!
 //! Invariant: the agent counts a lease from the moment it requested it, so the lease expires here
-//! before it does at the session store.
+//! before it expires at the session store.
 
 use super::channel::witness_subject;
 use super::records::{AgentUpdate, QueuedFilter, Record, Request};
@@ -17,7 +18,8 @@ use trunkline_jetstream::patterns::{Patterns, Search};
 
 /// The duration of a lease. An agent renews it every second.
 pub(crate) const LEASE: Duration = Duration::from_secs(3);
-/// Minimum silence before an agent is considered partitioned. It sends a frame every second.
+/// Minimum silence before an agent is considered partitioned. A healthy agent sends a frame every
+/// second.
 pub const CUT_OFF_SILENCE_MIN: Duration = Duration::from_secs(2);
 /// The agent shortens its lease by this much, to allow for clock drift.
 const MARGIN: Duration = Duration::from_millis(250);
@@ -31,8 +33,8 @@ pub struct Lease {
     pub store_id: u64,
     /// Meters the cost of pattern searches.
     pub meter: Meter,
-    /// The witness subject of this run of the session store. Empty unless the store grants leases
-    /// on the current channel.
+    /// The subject to which this run of the session store subscribes, to show that it is alive.
+    /// Empty unless the store grants leases on the current channel.
     witness: String,
     until: Now,
     version: u64,
@@ -55,7 +57,7 @@ pub enum Takers {
     None,
     /// Clean sessions, or the session stores of other JetStreams.
     Transient,
-    /// Persistent sessions, or the filters are unknown.
+    /// Persistent sessions. Also returned while the filters are unknown.
     Lasting,
 }
 
@@ -144,9 +146,9 @@ impl Lease {
         }
     }
 
-    /// While the lease is valid, returns the witness subject, which must also have a subscriber. A
-    /// stopping session store removes that subscription, so its successor on the same server need
-    /// not wait.
+    /// While the lease is valid, returns the liveness subject. The caller may rely on the lease
+    /// only if that subject also has a subscriber. A stopping session store removes its
+    /// subscription, so its successor on the same server need not wait for the lease to expire.
     #[inline]
     pub fn witness_at(&self, now: Now) -> Option<&[u8]> {
         (now < self.until).then_some(self.witness.as_bytes())

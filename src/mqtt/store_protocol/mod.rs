@@ -1,4 +1,6 @@
-//! The names and wire formats shared by agents, session stores and their logs.
+//! The names and wire formats shared by agents, session stores and their logs. A session store
+//! keeps an account's MQTT sessions in a stream. An agent acts for the account's MQTT clients on
+//! one shard.
 //!
 //! | file | contents |
 //! |---|---|

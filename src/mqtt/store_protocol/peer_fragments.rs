@@ -7,8 +7,8 @@ use trunkline_log::MESSAGE_BYTES_MAX;
 /// Maximum number of senders with a partially received message.
 const UNFINISHED_MAX: usize = 64;
 
-/// Partially received messages with their senders, least recently updated first. Their total size
-/// is at most [`MESSAGE_BYTES_MAX`].
+/// Partially received messages with their senders' ids, least recently updated first. Their total
+/// size is at most [`MESSAGE_BYTES_MAX`].
 #[derive(Debug, Default)]
 pub(crate) struct Reassembly(VecDeque<(u64, Vec<u8>)>);
 
@@ -28,6 +28,7 @@ impl Reassembly {
         if part.is_last {
             return Some(message);
         }
+        // Evict the least recently updated messages until this one fits.
         while self.0.len() >= UNFINISHED_MAX || self.bytes() > room {
             self.0.pop_front();
         }

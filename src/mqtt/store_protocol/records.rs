@@ -1,9 +1,10 @@
 //! The messages between agents and the session store, and a session's records in the log. *Hot
 //! path.*
 //!
-//! A record is a kind byte, followed by its fields as numbers and strings (`codec`). A connection
-//! has a random *token*, which identifies it to the session store, and a *handle*, which identifies
-//! it to its agent.
+//! An agent acts for an account's MQTT clients on one shard. An account is *spread* if it has
+//! several session stores, and a *spreading* adds stores. A record is a kind byte, followed by its
+//! fields as numbers and strings (`codec`). A connection has a random *token*, which identifies it
+//! to the session store, and a *handle*, which identifies it to its agent.
 //!
 //! Invariant: existing kinds and fields never change, because stored logs and other servers use
 //! them. Older versions skip a `Request` or `ConnectionEvent` of a new kind, and any [`Added`]
@@ -232,8 +233,8 @@ record! {
     /// A batch of a shared subscription's messages, offered to another session store.
     struct Offer<'a> {
         id: &'a [u8],
-        /// Identifies the offer among its sender's offers. A repeated offer has the same number,
-        /// and adds no messages.
+        /// Identifies the offer among its sender's offers. A resent offer has the same number, and
+        /// adds no messages.
         number: u64,
         /// The sender has no members left.
         is_deserted: bool,
@@ -247,7 +248,7 @@ record! {
     enum PeerMessage {
         /// The sender has members without a queue. A session store that has a queue responds.
         UnqueuedMembers = 1 { group: &'a [u8], pattern: &'a [u8] },
-        /// The sender has a queue. `is_served` means that one of its members is connected.
+        /// The sender has a queue. `is_served` means that one of the queue's members is connected.
         Queue = 2 { group: &'a [u8], pattern: &'a [u8], is_served: bool, wants_answer: bool },
         Offer = 3 { offer: Offer<'a> },
         Receipt = 4 { id: &'a [u8], number: u64, is_taken: bool },
@@ -293,7 +294,8 @@ record! {
 record! {
     /// The session stores of an account.
     struct Layout {
-        /// The first stream's creation time, or 0 if it is the only stream.
+        /// Identifies the set of stores by the creation time of the first store's stream. 0 if
+        /// there is only one store.
         family: u64,
         count: u8,
     }
@@ -302,9 +304,10 @@ record! {
 record! {
     /// The first session store's ordering stamp for a connection and its session.
     struct Stamp {
-        /// The turn of the connection that created the session.
+        /// The epoch (`epoch`) of the connection that created the session.
         birth: u64,
-        /// The connection's epoch, which orders the connections of a spread account. Otherwise 0.
+        /// The connection's epoch, which orders the connections of a spread account. 0 if the
+        /// account has one store.
         turn: u64,
         /// When the connection claimed the session, in nanoseconds since the Unix epoch. 0 if
         /// unknown.
@@ -377,7 +380,7 @@ record! {
         count: u8,
         /// Greater than `count` while the account is being spread.
         target: u8,
-        /// The senders that have finished, one bit each.
+        /// A bit set of the stores that have finished transferring their data to this one.
         received: u32,
         /// Messages before this sequence predate the last spreading.
         since: u64,
@@ -419,15 +422,15 @@ record! {
 }
 
 record! {
-    /// A request from an agent. `Publish` through `Unsubscribe` each get one
+    /// A request from an agent. `Publish`, `Release`, `Subscribe` and `Unsubscribe` each get one
     /// [`ConnectionEvent::Answer`].
     ///
-    /// `made_at` is the wall-clock time of a request that had to wait for its channel, or 0.
+    /// `requested_at` is the wall-clock time of a request that had to wait for its channel, or 0.
     enum Request {
         /// `alone_since` is when a partitioned server accepted the connection, or 0.
         Claim = 0 { claim: Claim<'a>, alone_since: Added<u64> },
-        /// The connection has ended. `will` is to be published, or only stored if a partitioned
-        /// server has already published it.
+        /// The connection has ended. The session store publishes `will`. With `is_published`, a
+        /// partitioned server has already done so, and the will is only stored.
         Leave = 1 {
             token: u64, id: &'a [u8], expiry_seconds: u32, will: Option<Will<'a>>,
             is_published: Added<bool>, made_at: Added<u64>
@@ -445,12 +448,12 @@ record! {
         /// The client sent `PUBREC` for a delivery.
         Received = 6 { token: u64, id: u16 },
         Done = 7 { token: u64, id: u16 },
-        /// The connection can take more: it has drained up to a [`ConnectionEvent::Mark`] or, if
-        /// `in_flight_max` is not 0, has a new limit.
+        /// The connection can take more messages. If `in_flight_max` is 0, it has drained its
+        /// output up to a [`ConnectionEvent::Mark`]. Otherwise `in_flight_max` is its new limit.
         Drained = 8 { token: u64, in_flight_max: Added<u16> },
-        /// A NATS client asks the session store to store and publish a message. `is_unheard` means
-        /// that it has no subscriber, and that the client wants "no responders" unless it is
-        /// stored.
+        /// A NATS client asks the session store to store and publish a message.
+        /// `has_no_subscribers` means that the message has no subscriber, and that the client wants
+        /// "no responders" unless the message is stored.
         Inject = 9 {
             reply: &'a [u8], content: Content<'a>, is_unheard: Added<bool>, made_at: Added<u64>
         },
@@ -464,7 +467,8 @@ record! {
         Resume = 12 { token: u64 },
         /// A retained QoS 0 message that was delayed by a layout change.
         Retain = 13 { content: Content<'a>, made_at: Added<u64> },
-        /// The transfer requests, which the store with index `from` sends to a new store.
+        /// `TransferSession`, `TransferRetained` and `Given` transfer data from the store with
+        /// index `from` to a new store. `Given` ends the transfer.
         GiveSession = 14 { from: u8, transferred: TransferredSession<'a> },
         GiveRetained = 15 { from: u8, content: Content<'a> },
         Given = 16 { from: u8 },
@@ -475,8 +479,8 @@ record! {
 }
 
 record! {
-    /// A pattern whose messages may be queued. `is_lasting` means for a session that outlives its
-    /// connection, or for a shared subscription.
+    /// A pattern whose messages may be queued. `is_persistent` is set if the queue belongs to a
+    /// session that outlives its connection, or to a shared subscription.
     struct QueuedFilter<'a> {
         pattern: &'a [u8],
         is_lasting: bool,
@@ -515,9 +519,10 @@ record! {
     /// A message from the session store to a connection.
     enum ConnectionEvent {
         /// Grants a claim. `subscriptions` is a sequence of [`Subscription`] records. `scans` is
-        /// the number of scans inherited from an earlier connection, each of which ends with
-        /// [`ConnectionEvent::Scanned`]. `can_queue` means that the session store supports the
-        /// subscription option that requests a queue. `grant` is set if there are several stores.
+        /// the number of retained-message scans inherited from an earlier connection, each of which
+        /// ends with [`ConnectionEvent::Scanned`]. `can_queue` means that the session store
+        /// supports the subscription option that requests a queue. `grant` is set if there are
+        /// several stores.
         Granted = 0 {
             handle: u64, store_id: u64, has_session: bool, scans: u32, subscriptions: &'a [u8],
             can_queue: Added<bool>, grant: Added<Option<Grant<'a>>>
@@ -545,8 +550,8 @@ record! {
 record! {
     /// A change to a persistent session. The session's saved state is a sequence of notes.
     enum Note {
-        /// `left_at` is 0 while a connection owns the session. Times are nanoseconds since the Unix
-        /// epoch.
+        /// The session's owner, settings and will. `left_at` is when its last connection ended, or
+        /// 0 while a connection owns the session. Times are nanoseconds since the Unix epoch.
         Held = 0 {
             id: &'a [u8], token: u64, terms: SessionSettings, left_at: u64, will: Option<Will<'a>>
         },
@@ -578,9 +583,9 @@ record! {
         /// The session is owed the retained messages from `next` on, for a subscription made at the
         /// sequence `since`.
         ScanBegun = 0 { subscription: Subscription<'a>, since: u64, next: u64 },
-        /// The first scan has sent all messages before `next`.
+        /// The session's oldest scan has sent all messages before `next`.
         ScanPassed = 1 { next: u64 },
-        /// The first scan for this pattern has finished.
+        /// The oldest scan for this pattern has finished.
         ScanEnded = 2 { pattern: &'a [u8] },
         Stamped = 3 { stamp: Stamp },
     }

@@ -3,8 +3,8 @@
 
 use trunkline_base::fnv::fnv_1a_64;
 
-/// The header's name. Its value is `-` and the marks (id hashes) of the excluded shared
-/// subscriptions, or `+` and the mark of the only recipient.
+/// The header's name. Its value is `-` and the id hashes of the excluded shared subscriptions, or
+/// `+` and the id hash of the only recipient.
 pub(crate) const GROUPS: &str = "Nmqtt-Groups";
 
 /// The value of [`GROUPS`], which is empty for most messages.
@@ -16,6 +16,7 @@ impl Addressees<'_> {
     #[inline]
     pub(crate) fn include(self, id: &[u8]) -> bool {
         let is_among = |marks: &[u8]| {
+            // Only the id of a shared subscription starts with a NUL byte.
             id.starts_with(b"\0")
                 && memchr::memmem::find(marks, mark_of(id).trim_end().as_bytes()).is_some()
         };
@@ -27,6 +28,8 @@ impl Addressees<'_> {
     }
 }
 
+/// Formats the hash of a shared subscription's id for the header, with a trailing space as
+/// separator.
 pub(crate) fn mark_of(id: &[u8]) -> String {
     format!("{:016x} ", fnv_1a_64(id))
 }

@@ -89,7 +89,7 @@ impl Subscriptions {
         Reason::SUCCESS
     }
 
-    /// Adds a subscription to a session in the log, replacing `before` if it is set.
+    /// Adds a subscription to a session in the log, replacing `previous` if it is set.
     fn change_subscription(
         &mut self,
         core: &mut Core,
@@ -212,6 +212,8 @@ impl Subscriptions {
         let id = group_id(group, pattern);
         let shared = core.sessions.with_id(&id).unwrap_or_else(|| {
             let shared = core.sessions.begin(&id, true, io);
+            // The shared queue is a session of its own, subscribed with QoS 2 (the low bits of
+            // `options`).
             let subscription = Subscription {
                 pattern,
                 options: 2,
@@ -230,6 +232,7 @@ impl Subscriptions {
             self.unqueued.invite_all(core, group, pattern, io);
             shared
         });
+        // Link the member and the shared subscription to each other.
         for (own, other) in [(key, shared), (shared, key)] {
             core.sessions[own]
                 .durable
@@ -267,8 +270,8 @@ impl Subscriptions {
         }
     }
 
-    /// Ends a shared subscription that has lost its last member, either now or once its messages
-    /// are handed over.
+    /// Ends a shared subscription that has lost its last member, either now, or once its messages
+    /// are handed over to another session store that has a queue for it.
     fn desert(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
         let has_messages =
             core.sessions.is_deserted(shared) && core.sessions.waiting(shared).next().is_some();
@@ -283,7 +286,8 @@ impl Subscriptions {
         core.sessions.wake(shared);
     }
 
-    /// Handles the timeout of a query or of an offer's receipt.
+    /// Handles a timeout during a handover: of the query for another store's queue, or of the
+    /// receipt for offered messages.
     pub(crate) fn review_handover(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
         let is_empty = core.sessions.waiting(shared).next().is_none();
         let handover = core.sessions.handover(shared);

@@ -34,9 +34,10 @@ pub(super) fn begin_scan(core: &mut Core, key: Key, subscription: Subscription<'
     core.sessions.wake(key);
 }
 
-/// Ends the first scan of a session.
+/// Ends the oldest scan of a session.
 pub(crate) fn end_scan(core: &mut Core, key: Key) {
     let scans = &mut core.sessions[key].outgoing.get_or_insert_default().scans;
+    // Only a scan that is recorded in the log has a `next`.
     match scans.front().filter(|scan| scan.next.is_some()) {
         Some(scan) => {
             let pattern = scan.pattern.clone();

@@ -63,6 +63,7 @@ impl UnqueuedMembers {
         self.bytes -= bytes_of(id);
     }
 
+    /// Registers an unqueued member, or invites it to join the queue if there already is one.
     pub(super) fn add(
         &mut self,
         core: &mut Core,
@@ -85,8 +86,8 @@ impl UnqueuedMembers {
         self.insert(key, id.into());
     }
 
-    /// Invites all unqueued members to join a shared subscription's new queue, here or at another
-    /// session store.
+    /// Invites all unqueued members to join a shared subscription's new queue. The queue may be in
+    /// this session store or in another.
     pub(crate) fn invite_all(
         &mut self,
         core: &mut Core,
