@@ -17,7 +17,7 @@ use trunkline_protocols::wire::websocket::upgrade::REQUEST_BYTES_MAX;
 
 /// Maximum size of a request, excluding its body.
 pub const HEAD_BYTES_MAX: usize = REQUEST_BYTES_MAX;
-/// Maximum time for which a client may stop reading.
+/// Maximum time for which a client may go without reading from its connection.
 pub const STUCK_MAX: Duration = Duration::from_secs(10);
 
 /// A shared pool of connection permits.
@@ -88,6 +88,7 @@ pub struct ConnectionPermit {
     dismissed: Rc<Notify>,
     /// The number of requests in progress.
     asking: Cell<usize>,
+    /// The key of this connection's latest entry in the pool's `idle` map.
     idle_since: Cell<u64>,
 }
 

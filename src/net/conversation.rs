@@ -38,7 +38,8 @@ pub enum ClientEvent {
     Message(ReceivedMessage),
     /// The shard has handled everything before the last `PING`.
     Pong,
-    /// The JSON of an `INFO`, and the text of a `-ERR`. Only client sessions send these.
+    /// The JSON of an `INFO`. The shard only sends this, and the `-ERR` of the next variant, on a
+    /// client session.
     Info(Vec<u8>),
     Error(String),
     /// All queued data has been written.
@@ -70,7 +71,7 @@ impl LocalClient {
         }
     }
 
-    /// Connects the server to itself, as a client of `account`.
+    /// Opens an in-process connection to shard 0, as a client of `account`.
     ///
     /// # Errors
     /// If the process is out of file descriptors.
@@ -82,7 +83,8 @@ impl LocalClient {
         Ok(LocalClient::on(ours))
     }
 
-    /// Subscribes to all `subjects`. Their indexes continue from earlier calls.
+    /// Subscribes to all `subjects`. Each subscription gets the next free index, which its messages
+    /// carry in `ReceivedMessage::subscription`.
     pub async fn subscribe(&mut self, subjects: &[String]) -> io::Result<()> {
         let mut lines = String::new();
         for subject in subjects {
@@ -243,6 +245,7 @@ pub fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
 /// Maximum number of bytes per read from the socket.
 const READ_AT_ONCE: usize = 16 * 1024;
 
+/// An operation's event, if any, and its length in bytes. `None` if the operation is incomplete.
 type Next = Option<(Option<ClientEvent>, usize)>;
 
 /// Parses the first operation in `bytes`, if it is complete, and returns its event and length.
@@ -263,6 +266,7 @@ fn next(bytes: &[u8]) -> io::Result<Next> {
             let sid = std::str::from_utf8(announced.sid).ok();
             let subscription = sid.and_then(|sid| sid.parse().ok());
             let subscription = subscription.ok_or_else(|| protocol_error(line))?;
+            // The payload is followed by CRLF.
             let end = len + announced.size + 2;
             let Some(tail) = bytes.get(len..end) else {
                 return Ok(None);

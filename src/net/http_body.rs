@@ -9,7 +9,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::sync::mpsc::Receiver;
 
-/// Maximum chunk size passed to hyper, so that the remainder is known to be unsent.
+/// Maximum size of a chunk of the initial bytes that is passed to hyper. Whatever hyper has not
+/// asked for yet is then known to be unsent.
 const PIECE_BYTES: usize = 64 * 1024;
 
 /// A body that is sent in chunks. Its `Guard` is dropped when the body has been sent or abandoned.

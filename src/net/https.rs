@@ -1,7 +1,8 @@
-//! An HTTPS client for a resolver or a monitoring port. Every function here may block.
+//! An HTTPS client that talks to an account resolver or to a server's monitoring port. Every
+//! function here may block.
 //!
-//! ureq does not accept a custom certificate verifier. So this module provides its TLS layer, and
-//! all servers are verified by the same rules.
+//! ureq does not accept a custom certificate verifier. So this module supplies ureq's TLS layer,
+//! which verifies servers by the same rules as the broker's other TLS connections.
 
 use crate::tls_files::ThisMachine;
 use rustls::pki_types::pem::PemObject;
@@ -25,7 +26,7 @@ use ureq::{Agent, Error};
 /// Reads a file with certificates or a key.
 type ReadFile = fn(&Path) -> Result<Vec<u8>, String>;
 
-/// Creates an agent that uses TLS on all of its connections.
+/// Creates a ureq agent that uses TLS on all of its connections.
 ///
 /// # Errors
 /// If a certificate or key file cannot be used.
@@ -97,6 +98,7 @@ impl<Socket: Transport> Connector<Socket> for TlsConnector {
     ) -> Result<Option<TlsTransport>, Error> {
         let socket: Box<dyn Transport> = Box::new(socket.ok_or(Error::ConnectionFailed)?);
         let host = details.uri.host().unwrap_or_default();
+        // An IPv6 address in a URI is enclosed in brackets.
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
         let name = name.map_err(|_| Error::Tls("the host name is invalid"))?;
         let connection = ClientConnection::new(Arc::clone(&self.0), name)?;

@@ -4,7 +4,7 @@
 //! | file | contents |
 //! |---|---|
 //! | [`tasks`] | threads that run a tokio runtime |
-//! | [`conversation`] | a NATS client that connects such a thread to a shard |
+//! | [`conversation`] | a minimal NATS client that connects such a thread to a shard |
 //! | [`connection_permits`] | the limit on HTTP connections, with eviction of idle ones |
 //! | [`http_body`] | the response body of the monitor and the HTTP gateway |
 //! | [`https`] | the HTTPS client for resolvers, and for `trunkline top` |

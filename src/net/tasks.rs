@@ -4,8 +4,8 @@ use std::io;
 use tokio::task::LocalSet;
 use trunkline_os::machine::scheduler;
 
-/// The nice value of these threads. Monitoring pages and logins can wait, but messages cannot, so a
-/// shard that shares a core with such a thread gets nearly all of it.
+/// The nice value of these threads. Monitoring pages and logins can wait, but messages cannot. With
+/// this value, a shard that shares a core with such a thread gets nearly all of the CPU time.
 const NICENESS: i32 = 10;
 /// Maximum number of additional threads for blocking work. They exit after ten idle seconds.
 const BLOCKING_THREADS_MAX: usize = 32;

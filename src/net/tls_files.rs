@@ -1,4 +1,4 @@
-//! Loads the certificates and keys of a `tls` block. *At start and on reload.*
+//! Loads the certificates and keys of a `tls` block. Runs at startup and on each reload.
 //!
 //! This module blocks on file I/O, so shards must not call it. Errors never include the contents of
 //! a key file.
