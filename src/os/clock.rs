@@ -65,7 +65,8 @@ impl Clock {
     }
 
     /// Busy-waits until `is_done` returns `true`, for at most `budget`. Yields the core regularly,
-    /// and stops once another thread has used it. Returns whether `is_done` became true in time.
+    /// and stops early once another thread has run on that core. Returns whether `is_done` became
+    /// true in time.
     #[inline]
     pub fn spin(self, budget: Duration, mut is_done: impl FnMut() -> bool) -> bool {
         let start = Instant::now();

@@ -22,7 +22,7 @@ pub fn advice(path: &Path, error: &io::Error) -> String {
 }
 
 fn about_owner(path: &Path) -> Option<String> {
-    // The parent of a bare file name is the empty path.
+    // Make the path absolute, because the parent of a bare file name is the empty path.
     let path = std::path::absolute(Path::new(".").join(path)).ok()?;
     // Find the deepest visible ancestor. Anything below it does not exist or is inaccessible.
     let (obstacle, metadata) = path
@@ -39,7 +39,7 @@ fn about_owner(path: &Path) -> Option<String> {
              mode, and the rules of SELinux or AppArmor"
         ));
     }
-    // The obstacle may be `/` or `/var/lib`, so the advice does not name a path to `chown`.
+    // The blocking path may be `/` or `/var/lib`, so the advice does not name a path to `chown`.
     Some(format!(
         ". The server runs as user {user}, but {shown} belongs to user {owner} and has mode \
          {mode:04o}. Give the server a directory of its own (`chown -R {user}:{group} DIRECTORY`), \

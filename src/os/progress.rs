@@ -1,8 +1,8 @@
 //! A progress counter for a long startup or shutdown. *Control path.*
 //!
 //! Any thread calls [`advance`] when it has finished a unit of such work, such as a file or an
-//! account. The supervisor requests more time as long as the counter advances, and needs to know
-//! nothing else about the work. Waiting and retrying do not count as progress.
+//! account. The supervisor (the main thread) extends its timeout as long as the counter advances,
+//! and needs to know nothing else about the work. Waiting and retrying do not count as progress.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

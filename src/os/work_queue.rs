@@ -38,7 +38,8 @@ impl<W> WorkQueue<W> {
         self.filled.notify_all();
     }
 
-    /// Lets a submitter wait for its result, which the worker signals with [`WorkQueue::wake_one`].
+    /// Blocks while `keep_waiting` holds, for at most `timeout`. A submitter uses this to wait for
+    /// its result, which the worker signals with [`WorkQueue::wake_one`].
     pub fn wait_while<'a>(
         &self,
         waiting: MutexGuard<'a, Waiting<W>>,

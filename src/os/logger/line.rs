@@ -132,7 +132,7 @@ fn known_text(text: &str) -> Option<&str> {
 }
 
 /// Escapes line breaks and terminal control characters. Log texts contain names chosen by clients,
-/// other servers and tokens, which must not be able to forge a line.
+/// other servers and tokens, and none of them must be able to forge a line.
 fn printable(text: &str) -> Cow<'_, str> {
     let does_something = |one: char| is_hidden(one) && one != '\t';
     if !text.contains(does_something) {
@@ -203,7 +203,7 @@ fn journal_priority(level: Level) -> u8 {
 pub(super) struct Stamp {
     zone: TimeZone,
     second: Option<i64>,
-    /// The cached `YYYY/MM/DD hh:mm:ss.` for `second`.
+    /// The cached `YYYY/MM/DD hh:mm:ss.` for `cached_second`.
     shown: String,
 }
 

@@ -110,8 +110,9 @@ impl LogFile {
                     self.failure = Some(io::ErrorKind::StorageFull.into());
                     break;
                 }
-                // The file was truncated between two writes, and would start in the middle of a
-                // line.
+                // The file holds only these bytes, so another program truncated it since the
+                // previous write. It would now start in the middle of a line, so undo this write
+                // and resume at the start of that line.
                 Ok(more) if taken > 0 && self.has_only(more) => {
                     self.shorten(more);
                     taken = whole_lines(&lines[..taken]);
@@ -196,8 +197,8 @@ impl LogFile {
             now.subsec_nanosecond()
         );
         std::fs::rename(&self.path, &aside)?;
-        // The name was free a moment ago, so a symlink there was planted by another program. Do not
-        // follow it.
+        // The rename has just freed the path, so a symlink there was planted by another program. Do
+        // not follow it.
         match LogFile::open_with(
             &self.path,
             self.size_limit,
@@ -206,8 +207,8 @@ impl LogFile {
         ) {
             Ok(opened) => *self = opened,
             Err(error) => {
-                // Give the open file its name back. If that fails too, the next rotation tries that
-                // name again.
+                // Undo the rename, so that the open file keeps the log's path. If that fails too,
+                // the next rotation tries again.
                 let _ = std::fs::rename(&aside, &self.path);
                 return Err(error);
             }

@@ -1,4 +1,5 @@
-//! The server's log. A dedicated thread writes the lines that the shards and the supervisor submit.
+//! The server's log. A dedicated thread writes the lines that the shards and the supervisor (the
+//! main thread) submit.
 //!
 //! *Control path*, except for [`Logger::log`], which shards call and which never blocks.
 //!

@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// The free space of the file system that contains `directory`, which need not exist yet.
 pub fn free_disk_bytes(directory: &Path) -> Option<u64> {
-    // The last ancestor of a relative path is the empty one, which does not exist.
+    // Make the path absolute, because the last ancestor of a relative path is the empty path, which
+    // does not exist.
     let directory = std::path::absolute(directory).ok()?;
     let existing = directory.ancestors().find(|path| path.exists())?;
     let disk = statvfs(existing).ok()?;

@@ -53,7 +53,7 @@ impl Cgroups {
         }
         for group in self.lineage(Hierarchy::V1("memory")) {
             limits.extend(number(&read(&group, "memory.limit_in_bytes")));
-            // This covers the ancestors that a container cannot see.
+            // `hierarchical_memory_limit` covers the ancestors that a container cannot see.
             let figures = read(&group, "memory.stat");
             let mut lines = figures.lines();
             let inherited = lines.find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
@@ -127,6 +127,7 @@ impl Hierarchy {
             Hierarchy::V1(name) => kind == "cgroup" && options.split(',').any(|one| one == name),
             Hierarchy::V2 => kind == "cgroup2",
         };
+        // The fourth and fifth fields are the root and the mount point.
         let mut places = places.split(' ').skip(3).map(unescape);
         places.next().zip(places.next()).filter(|_| is_meant)
     }

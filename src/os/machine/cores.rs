@@ -52,7 +52,8 @@ pub fn allowed() -> Vec<Core> {
     allowed_to(None)
 }
 
-/// The cores that the main thread may use, which is never pinned.
+/// The cores that the main thread may use. The main thread is never pinned, so these are all cores
+/// of the process.
 pub fn of_process() -> Vec<Core> {
     allowed_to(Some(getpid()))
 }
@@ -64,7 +65,7 @@ pub fn usable_at_once() -> usize {
     quota.map_or(cores, |quota| quota.min(cores))
 }
 
-/// Assigns a core to each of the `shards` shards that are about to start.
+/// Assigns a core to each of the shards that are about to start.
 ///
 /// # Errors
 /// Why the shards should not be pinned: the operator disabled it, the kernel forbids it, there are
@@ -194,7 +195,7 @@ impl ThreadId {
     /// The core on which the thread runs, or ran last.
     fn last_core(self) -> Option<Core> {
         let stat = self.read("stat")?;
-        // The name in parentheses may contain anything. The core is the 37th field after it.
+        // The thread name in parentheses may contain anything. The core is the 37th field after it.
         let (_, words) = stat.rsplit_once(')')?;
         words.split_whitespace().nth(36)?.parse().ok().map(Core)
     }
@@ -206,7 +207,7 @@ impl ThreadId {
 }
 
 impl Scheduled {
-    /// The difference between these statistics and `before`.
+    /// The difference between these statistics and `earlier`.
     #[must_use]
     pub fn since(self, before: Scheduled) -> Scheduled {
         Scheduled {

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 /// For each core that the process may use: the time spent idle, or running niced programs, which
-/// give way. The kernel counts in steps of 10 ms.
+/// would yield the core to a shard. The kernel counts in steps of 10 ms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdleTimes(Vec<(Core, Duration)>);
 
@@ -18,7 +18,7 @@ impl IdleTimes {
         IdleTimes::parse(&text, ticks, &cores::of_process())
     }
 
-    /// Parses the contents of `/proc/stat`. `ticks` is the number of clock ticks per second.
+    /// Parses the contents of `/proc/stat`, keeping only the cores in `allowed`.
     pub fn parse(text: &str, ticks: u32, allowed: &[Core]) -> IdleTimes {
         let of_line = |line: &str| {
             let mut words = line.strip_prefix("cpu")?.split(' ');
@@ -29,6 +29,7 @@ impl IdleTimes {
             let _system = next()?;
             let idle = next()?;
             let iowait = next()?;
+            // The sum is in ticks. The division below turns it into seconds.
             let seconds = Duration::from_secs(nice.saturating_add(idle).saturating_add(iowait));
             Some((core, seconds.checked_div(ticks)?))
         };

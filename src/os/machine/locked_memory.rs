@@ -5,7 +5,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The lowest `RLIMIT_MEMLOCK` that glommio accepts, however little is actually locked.
 pub const MIN: u64 = 512 * 1024;
-/// A sufficient additional amount per shard. Some shards need less
+/// The additional locked memory that is sufficient for any one shard. Some shards need less
 /// (docs/internals/server-rules.md).
 const OF_SHARD: u64 = 768 * 1024;
 

@@ -68,6 +68,6 @@ fn machine_bytes() -> u64 {
     kib.map_or(MACHINE_BYTES_ASSUMED, |kib| kib * 1024)
 }
 
-/// Fallback if the machine's memory is unknown. Memory streams then get about nats-server's 256
-/// MiB.
+/// Fallback if the machine's memory is unknown. With this value, memory streams get about 256 MiB,
+/// as in nats-server.
 const MACHINE_BYTES_ASSUMED: u64 = (1024 + 64) << 20;

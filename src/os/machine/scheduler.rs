@@ -85,6 +85,7 @@ fn ask() -> Granted {
             niceness: true,
         };
     }
+    // The filter killed the child. Probe each call separately, to find out which ones it forbids.
     let survives = |attempt: fn() -> i32| in_child(attempt) != Err(Refusal::Fatal);
     Granted {
         pinning: in_child(try_pinning),
@@ -93,8 +94,8 @@ fn ask() -> Granted {
     }
 }
 
-/// Runs `attempt` in a forked child. It returns an errno, or 0 for success. If the fork fails, the
-/// attempt is assumed to succeed.
+/// Runs `attempt` in a forked child. `attempt` returns an errno, or 0 for success. If the fork
+/// fails, the attempt is assumed to succeed.
 fn in_child(attempt: impl FnOnce() -> i32) -> Result<(), Refusal> {
     // SAFETY: the child only makes system calls and exits. It does not allocate, take a lock or
     // return.

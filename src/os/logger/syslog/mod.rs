@@ -36,8 +36,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const DATAGRAM_BYTES_MAX: usize = 65_000;
 /// The paths at which Go looks for the local syslog.
 const LOCAL_PATHS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
-/// Facilities, shifted into their position in the priority. nats-server uses `DAEMON` for the local
-/// syslog and, perhaps by mistake, `KERNEL` for remote ones.
+/// Syslog facilities, shifted left so that a severity can be ORed in. nats-server uses `DAEMON` for
+/// the local syslog and, perhaps by mistake, `KERNEL` for remote ones.
 const DAEMON: u8 = 3 << 3;
 const KERNEL: u8 = 0;
 
