@@ -42,7 +42,8 @@ pub struct ClientInfo {
     pub server: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
-    /// Alternate clusters. nats-server places a stream there if this cluster lacks capacity.
+    /// Alternate clusters. nats-server places a stream in one of them if this cluster lacks
+    /// capacity.
     #[serde(rename = "alts", skip_serializing_if = "Vec::is_empty")]
     pub alternates: Vec<String>,
     /// When the client disconnected; RFC 3339.
@@ -54,7 +55,7 @@ pub struct ClientInfo {
     /// The issuing account, for a client that signed a nonce.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer_key: String,
-    /// The account's name in events, and the name in the user JWT in requests.
+    /// In events, the account's name. In requests, the name in the user JWT.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name_tag: String,
     /// The tags of the user JWT.
@@ -67,7 +68,8 @@ pub struct ClientInfo {
     /// The MQTT client ID.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub client_id: String,
-    /// The original reply subject of a message in a fast batch, which identifies it to the stream.
+    /// The original reply subject of a message in a fast batch, by which the stream identifies the
+    /// message.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reply: String,
 }
@@ -94,7 +96,7 @@ pub type Describe<'a> = &'a dyn Fn(Detail) -> ClientInfo;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// All fields, for services that the account shares them with.
+    /// All fields, for a service whose import has `share` set.
     Full,
     /// Only the account and the round-trip time.
     Little,

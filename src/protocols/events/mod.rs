@@ -41,7 +41,8 @@ pub struct EventServer<'a> {
     pub time: &'a str,
 }
 
-/// The event by which a server with a gateway reports that an account has a leaf node there.
+/// The event by which a server with a gateway reports that an account has a leaf node on that
+/// server.
 #[derive(Debug, Serialize)]
 pub struct LeafConnected<'a> {
     pub server: EventServer<'a>,
@@ -88,8 +89,8 @@ pub struct Heading<'a> {
     pub timestamp: &'a str,
 }
 
-/// Prefix of the subject on which a server receives the remote half of a service latency
-/// measurement. A [`server_hash`] follows it.
+/// Prefix of the subject on which a server receives the responder's part of a service latency
+/// measurement from another server. A [`server_hash`] follows it.
 pub const MEASUREMENTS: &str = "$SYS.LATENCY.M2.";
 
 /// Formats a time since the Unix epoch as RFC 3339.

@@ -98,7 +98,7 @@ impl ConnectOptions {
         Ok(merged)
     }
 
-    /// Fills in the credentials that the client omitted from its cookies.
+    /// Fills in credentials from the client's cookies, where `CONNECT` omitted them.
     pub fn fill_in(&mut self, cookies: &CookieCredentials) {
         if self.jwt.is_empty() {
             self.jwt.clone_from(&cookies.jwt);
@@ -136,6 +136,7 @@ fn without_unpaired_surrogates(text: &str) -> String {
     while let Some(at) = rest.find('\\') {
         whole.push_str(&rest[..at]);
         rest = &rest[at..];
+        // One `\uXXXX` escape takes 6 bytes. A high surrogate followed by a low one is kept.
         let (kept, len) = match (escape(rest), rest.get(6..).and_then(escape)) {
             (Some(0xd800..=0xdbff), Some(0xdc00..=0xdfff)) => (&rest[..12], 12),
             (Some(0xd800..=0xdfff), _) => ("\\ufffd", 6),
@@ -211,6 +212,7 @@ impl<'de> Visitor<'de> for Merge<'_> {
                 "headers" => set(&mut options.headers, map)?,
                 "no_responders" => set(&mut options.no_responders, map)?,
                 "new_account" => set(&mut options.new_account, map)?,
+                // Type-checked, and then discarded.
                 "tls_required" => set(&mut false, map)?,
                 "protocol" => set(&mut options.protocol, map)?,
                 "name" => set(&mut options.name, map)?,

@@ -6,9 +6,10 @@
 const VERSION: &[u8] = b"NATS/1.0\r\n";
 const CRLF: &[u8] = b"\r\n";
 
-/// Adds a header at the end of a block, and removes others of the same name. An empty `block` means
-/// that there were no headers.
+/// Returns a copy of `block` with the header added at the end, and any others of the same name
+/// removed. An empty `block` means that there were no headers.
 pub fn with(block: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
+    // The 6 bytes are `: ` and two CRLFs.
     let mut whole = Vec::with_capacity(block.len() + VERSION.len() + name.len() + value.len() + 6);
     write_with(block, name, value, &mut whole);
     whole

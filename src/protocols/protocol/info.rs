@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use trunkline_configuration::config::{JETSTREAM_API_LEVEL, Labels, NATS_SERVER_VERSION, Options};
 
-/// The value of `go`. `trunkline migrate` uses it to recognize a server with
-/// `strict_compatibility`.
+/// The value of the `go` field. `trunkline migrate` uses it to recognize a Trunkline server that
+/// hides its version with `strict_compatibility`.
 pub const NO_GO_VERSION: &str = "none";
 
 /// The fields of `INFO` that are the same for all clients.
@@ -67,8 +67,8 @@ pub struct Routed {
     pub unanswered: Vec<String>,
     /// The names of the connected servers that have JetStream, or do not report whether they do.
     pub with_jetstream: Vec<String>,
-    /// The number of connected servers without JetStream, and of configured routes that lead to
-    /// them.
+    /// The number of connected servers without JetStream. The next field counts the configured
+    /// routes that lead to them.
     pub plain_servers: usize,
     pub plain_routes: usize,
 }
@@ -180,8 +180,8 @@ pub struct InfoRecipient<'a> {
 }
 
 impl ServerInfo {
-    /// Builds the `INFO` from the server's options. The caller sets `auth_required`, and overrides
-    /// the address if it knows a better one than the configured one.
+    /// Builds the `INFO` from the server's options. The caller sets `auth_required`, and may
+    /// override the configured address.
     pub fn new(options: &Options, server_id: &str) -> ServerInfo {
         let server_name = options.server_name.as_deref().unwrap_or(server_id);
         ServerInfo {

@@ -108,7 +108,7 @@ impl<'a> UniformBatch<'a> {
         for tail in self.tails.chunks(self.stride) {
             into.extend_from_slice(&head_block);
             into.truncate(into.len() - (N - head.len()));
-            // The block may contain bytes of the next message.
+            // The block may run into the next message. Those bytes are truncated again.
             if let Some(tail_block) = tail.first_chunk::<N>() {
                 into.extend_from_slice(tail_block);
                 into.truncate(into.len() - (N - tail_len));
@@ -136,7 +136,7 @@ impl<'a> UniformBatch<'a> {
         let UniformBatch { first, stride, .. } = *self;
         let len = first.tail.len();
         self.tails.chunks(stride * count).map(move |tails| {
-            // Drop the gap after the part's last tail.
+            // Drop the gap after the chunk's last tail.
             let count = tails.len().div_ceil(stride);
             let tails = &tails[..(count - 1) * stride + len];
             let tail = &tails[..len];
@@ -235,7 +235,8 @@ pub struct NonCanonicalMessage<'a> {
     pub subject: &'a [u8],
     pub reply: &'a [u8],
     pub header_len: Option<u32>,
-    /// The lengths as the publisher wrote them. nats-server forwards their digits unchanged.
+    /// The header length (empty if there is none) and the total length, as the publisher wrote
+    /// them. nats-server forwards their digits unchanged.
     pub lengths: [&'a [u8]; 2],
     /// Headers, payload, CRLF.
     pub body: &'a [u8],

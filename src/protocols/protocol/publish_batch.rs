@@ -1,8 +1,8 @@
 //! A publish batch: consecutive messages from one connection, left in the bytes in which they
 //! arrived. *Hot path* of streams.
 //!
-//! Unlike in a uniform batch, the messages may differ in subject, reply subject, headers and size.
-//! Their bytes are copied as one block, with a [`Place`] for each message.
+//! Unlike in a `UniformBatch`, the messages may differ in subject, reply subject, headers and size.
+//! Their bytes are copied as one block, with a [`PackedOffsets`] for each message.
 
 use super::message::{Message, narrow};
 use super::parser::{Limits, Line};
@@ -12,8 +12,8 @@ use trunkline_base::limits::SHARED_TAIL_BYTES;
 /// Maximum size of a batch, chosen so that every offset fits in two bytes.
 pub const PUBLISH_BATCH_BYTES_MAX: usize = 32 << 10;
 
-/// A message's six offsets into a batch ([`offsets`]), encoded as bytes so that parcels can carry
-/// them.
+/// A message's six offsets into a batch ([`offsets`]), encoded as bytes so that they can be sent to
+/// another shard.
 pub type Place = [u8; 12];
 
 /// Decodes the offsets: subject start, tail start, reply subject end, headers start, payload start
@@ -112,7 +112,8 @@ impl Verbs for RouteVerbs<'_> {
 }
 
 /// Reads messages until it reaches an operation that is not a message, is non-canonical, exceeds
-/// the limits, or is large enough to be shared. That operation is left to the connection's parser.
+/// the limits, or is large enough to be shared by reference instead of copied. That operation is
+/// left to the connection's parser.
 #[derive(Debug)]
 pub struct PublishBatchReader<'a, V> {
     bytes: &'a [u8],
@@ -137,6 +138,7 @@ impl<'a, V: Verbs> PublishBatchReader<'a, V> {
     where
         'a: 'p,
     {
+        // The end of the last payload, plus its CRLF.
         let end = places.last().map_or(0, |last| offsets(last)[5] + 2);
         let bytes = &self.bytes[..end as usize];
         PublishBatch { bytes, places }

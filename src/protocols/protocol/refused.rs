@@ -20,8 +20,8 @@ const SECRETS: [&[u8]; 9] = [
     b"pass", b"token", b"jwt", b"sig", b"nkey", b"seed", b"secret", b"auth", b"mqtt",
 ];
 
-/// Describes the error in the operation at the start of `bytes`. `offset` is the number of bytes
-/// before it in the same read.
+/// Describes the error in the operation at the start of `bytes`. `read_offset` is the operation's
+/// offset in the data of the current read.
 pub fn describe(error: ParseError, bytes: &[u8], offset: usize) -> String {
     match error {
         ParseError::UnknownOperation => {
@@ -79,7 +79,7 @@ fn no_operation(state: u8, at: usize, bytes: &[u8], offset: usize) -> String {
 }
 
 /// Quotes at most `max` bytes from `start` on. If the input ends earlier, its last byte is omitted,
-/// as in nats-server.
+/// as in nats-server. The quote ends after the name of a secret.
 pub fn snippet(bytes: &[u8], start: usize, max: usize) -> String {
     let mut end = start.saturating_add(max);
     if end > bytes.len() {

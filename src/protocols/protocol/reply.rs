@@ -120,7 +120,8 @@ impl ErrorReply<'_> {
     }
 }
 
-/// Quotes a text as Go's `%q` does. Outside ASCII, Go may regard other characters as printable.
+/// Quotes a text as Go's `%q` does. Outside ASCII, Go's set of printable characters may differ
+/// slightly.
 pub fn quoted(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 2);
     text.push('"');
@@ -156,13 +157,15 @@ pub fn quoted(bytes: &[u8]) -> String {
 /// Whether Rust's `escape_debug` leaves the character as it is. It escapes invisible characters,
 /// and those that change the direction of the text.
 fn is_printable(character: char) -> bool {
-    // `escape_debug` escapes a combining mark at the start of a text only.
+    // `escape_debug` escapes a combining mark at the start of a text only, so put a letter in
+    // front.
     let pair: String = ['a', character].iter().collect();
     let mut escaped = pair.escape_debug().skip(1);
     escaped.next() == Some(character)
 }
 
-/// Replaces a direct get response that is too large for the other end of a link.
+/// The status headers that replace a direct get response that is too large for the other end of a
+/// link.
 pub const TOO_LARGE_FOR_LINK: &[u8] = b"NATS/1.0 413 Message Too Large For Leaf Node\r\n\r\n";
 
 /// The headers of a no-responders response, in the format of nats-server 2.12 and later.

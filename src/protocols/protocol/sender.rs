@@ -20,7 +20,7 @@ pub fn is_sender(name: &[u8]) -> bool {
     if name.is_ascii() {
         ends_with_name(name)
     } else {
-        // A non-ASCII letter, U+017F, also upper-cases to `S`.
+        // Use Unicode upper-casing, because U+017F also becomes `S`.
         ends_with_name(String::from_utf8_lossy(name).to_uppercase().as_bytes())
     }
 }
@@ -49,7 +49,8 @@ pub fn growth(user: &str) -> usize {
 pub fn stamp(block: &[u8], user: &str, into: &mut Vec<u8>) {
     let lines = block.split(|byte| matches!(byte, b'\r' | b'\n'));
     let mut lines = lines.filter(|line| !line.is_empty());
-    // Some receivers skip the version by its length, and read the rest of its line as a header.
+    // Some receivers skip the version by its length, and read the rest of its line as a header. So
+    // keep the first line only if it has a status, and only up to any colon.
     let first = lines.next().filter(|line| has_status(line));
     into.extend_from_slice(first.map_or(VERSION, before_colon));
     into.extend_from_slice(CRLF);

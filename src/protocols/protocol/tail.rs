@@ -1,6 +1,7 @@
-//! Writes a message's tail directly to its destination. *Hot path* for stream messages.
-//!
-//! A stream has a message as [`Parts`]. Another shard or server sends a complete [`Message`].
+//! Writes a message's tail (its wire bytes after the subject) directly to its destination. *Hot
+//! path* for stream messages.
+//! `Tail` has two implementations. A stream holds a message as unencoded [`TailParts`]. A message
+//! from another shard or server is an already encoded [`Message`].
 
 use super::message::{Message, narrow};
 use trunkline_base::bytes::write_decimal;

@@ -1,9 +1,8 @@
 //! Listener policies: what a listener requires of a connection before its session starts. *At start
 //! and on reload.*
 //!
-//! All shards share one list of policies, which a reload replaces. A connection refers to its
-//! listener by [`ListenerId`], so it gets the policy that is current on its shard when it arrives
-//! there.
+//! All shards share one list of policies, which a reload replaces. A connection carries only a
+//! [`ListenerId`]. The shard that receives the connection looks the policy up in its current list.
 
 use super::handshake::Greeting;
 use super::tls::Acceptor;
@@ -20,7 +19,8 @@ pub struct ListenerId(pub u8);
 /// The policies of all listeners, in the order of their [`ListenerId`].
 pub type ListenerPolicies = Arc<[Arc<ListenerPolicy>]>;
 
-/// The stages of a listener's connections. The default has none, so sessions start immediately.
+/// The stages (TLS, WebSocket and other steps between a socket and its session) of a listener's
+/// connections. The default has none, so sessions start immediately.
 #[derive(Clone, Debug, Default)]
 pub struct ListenerPolicy {
     /// A PROXY header may come first.
@@ -61,7 +61,7 @@ impl TlsOffer {
 }
 
 impl ListenerPolicy {
-    /// Whether there is a stage between the sockets and the sessions of this listener.
+    /// Whether this listener's connections go through a `Handshake` before their sessions start.
     pub fn has_stages(&self) -> bool {
         self.proxy_protocol
             || self.tls.is_some()
@@ -70,7 +70,8 @@ impl ListenerPolicy {
             || self.is_for_mqtt
     }
 
-    /// Whether the HTTP thread accepts this listener's connections, instead of shard 0.
+    /// Whether the HTTP thread accepts this listener's connections, instead of shard 0, and relays
+    /// their bytes to a shard.
     pub fn is_relayed(&self) -> bool {
         self.gateway.is_some()
             || self.console.is_some()
@@ -98,8 +99,8 @@ impl ListenerPolicy {
         })
     }
 
-    /// The greeting for a client that is rejected immediately because there are too many. `None` if
-    /// no `INFO` can be sent, because another handshake must come first.
+    /// The greeting for a client that is rejected immediately because the server has too many
+    /// connections. `None` if no `INFO` can be sent, because another handshake must come first.
     pub fn refusal_greeting(&self) -> Option<Greeting> {
         if self.websocket.is_some() {
             return None;

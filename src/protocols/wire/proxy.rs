@@ -104,7 +104,7 @@ pub fn cut_off(bytes: &[u8], error: Option<&str>) -> String {
     format!("{}: {end}", unfinished(bytes))
 }
 
-/// nats-server's text for the part of the header that comes after `bytes`.
+/// nats-server's error prefix for the part of the header that is still missing after `bytes`.
 pub fn unfinished(bytes: &[u8]) -> &'static str {
     match bytes.len() {
         0..DETECTED_BY => "failed to read protocol version",
@@ -235,6 +235,8 @@ impl Family {
         }
     }
 
+    /// The source address. The block holds the source IP, the destination IP, the source port and
+    /// the destination port, in that order.
     fn source(self, addresses: &[u8]) -> Option<SocketAddr> {
         let (ip, port): (IpAddr, &[u8]) = match self {
             Family::None => return None,

@@ -5,7 +5,7 @@
 //! └───── head ──────┘└─────────────── tail ─────────────┘
 //! ```
 //!
-//! Heads are kept in the form for `HMSG`. Without its first letter, a head is that of a `MSG`.
+//! Heads are kept in the form for `HMSG`. Dropping the leading `H` gives the head for `MSG`.
 
 use crate::protocol::message::Message;
 

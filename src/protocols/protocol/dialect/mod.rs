@@ -1,9 +1,10 @@
 //! Encodes deliveries in the format that a connection supports. *Hot path.*
 //!
 //! A delivery consists of a head and a tail. The head is the same for all messages from one subject
-//! to one subscription, so [`client`] writes it once for many messages. The tail is usually the
-//! publisher's own, and the router copies both. If a dialect needs a different tail
-//! ([`Dialect::keeps_tail`]), [`Dialect::write`] writes the whole delivery.
+//! to one subscription, so [`client`] writes it once for many messages. The tail (reply subject,
+//! lengths, headers and payload) is usually the bytes that the publisher sent, and the router
+//! copies head and tail. If a dialect needs a different tail ([`Dialect::keeps_tail`]),
+//! [`Dialect::write`] writes the whole delivery.
 //!
 //! Each outbox stores its connection's dialect. To add a dialect, add a file to this folder and a
 //! variant to [`Dialect`].
@@ -16,8 +17,8 @@ use client::Line;
 /// The format of deliveries on a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Dialect {
-    /// `PUBLISH`, which the connection's window encodes (`mqtt::window`). The functions here
-    /// produce the form for the log.
+    /// MQTT's `PUBLISH`, which the connection's send window encodes (`mqtt::window`). The functions
+    /// here produce the NATS form instead, for logging.
     Mqtt,
     /// `MSG` only, for clients without header support.
     #[default]
@@ -34,7 +35,8 @@ impl Dialect {
     /// Whether the delivery can reuse the publisher's tail unchanged.
     #[inline(always)]
     pub fn keeps_tail(self, message: &Message<'_>) -> bool {
-        // The variant order makes this one comparison: never, only without headers, or always.
+        // The variant order makes this one comparison: `Mqtt` (0) never keeps the tail, `Msg` (1)
+        // only without headers, and the others always.
         self as u8 > u8::from(message.header_len.is_some())
     }
 

@@ -1,12 +1,13 @@
-//! Tracks whether a QoS 1 or 2 message is followed by its copy for the session stores of other
-//! JetStreams.
+//! Tracks whether a QoS 1 or 2 message is followed by its *copy*: a second message, for the MQTT
+//! session stores of other JetStream systems. The session stores of one such system share a *site*
+//! ID.
 //!
-//! A subscription with a queue skips the original message and waits for that copy. By default, it
-//! expects a copy from every session store at another site. Where that assumption is wrong, servers
-//! record it in the `Nmqtt-Copy` header, which older servers ignore.
+//! A subscription whose messages its session store queues skips the original message and waits for
+//! that copy. By default, it expects a copy from every session store at another site. Where that
+//! assumption is wrong, servers record it in the `Nmqtt-Copy` header, which older servers ignore.
 //!
-//! Invariant: the header's value only advances in the order of [`Copied`], because a copy that was
-//! dropped on the way cannot reappear.
+//! Invariant: the header's value only advances in the order of [`CopyState`], because a copy that
+//! was dropped on the way cannot reappear.
 
 use super::envelope::{Envelope, OF_REQUEST, QOS, STORED, site_of};
 use crate::protocol::headers;
@@ -15,19 +16,20 @@ use crate::protocol::route::delivery::is_ack;
 use trunkline_configuration::config::mqtt::{QUEUED_PREFIX, site_named};
 
 const NOTE: &str = "Nmqtt-Copy";
-/// The header prefix of a QoS 0 message from a device.
+/// The header prefix of a QoS 0 message from an MQTT client.
 const START_OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0";
 
 /// What has happened to a message's copy on its path so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Copied {
-    /// No server has set the header, so the sites decide.
+    /// No server has set the header, so a copy is expected if the two session stores are at
+    /// different sites.
     Unsaid,
     /// The copy crosses the same leaf node links. Only recorded for clusters without a domain,
     /// which all have the same site.
     Along,
     /// The copy cannot cross a link, but the session store that creates it may be beyond that link.
-    /// The sites decide.
+    /// A copy is then expected if the two session stores are at different sites.
     Unclear,
     /// An import or a permission dropped the copy, or no session store has seen the message.
     Missing,
@@ -83,7 +85,7 @@ impl Copied {
     }
 }
 
-/// Records in the headers of a device's message that no session store will copy it.
+/// Records in the headers of an MQTT client's message that no session store will copy it.
 #[inline]
 pub fn note_missing(block: &mut Vec<u8>) {
     debug_assert!(block.ends_with(b"\r\n\r\n"));

@@ -18,6 +18,8 @@ pub const RESPONSES_SID: &[u8] = b"~";
 
 /// Added to the first byte of a sid, so that it is never whitespace.
 const FIRST: u8 = b'!';
+/// Flag in the first byte of a sid, above the four option bits: the filter starts with a wildcard,
+/// so it must not match topics that start with `$`.
 const SKIPS_DOLLAR: u8 = 16;
 /// Position of the two bits that hold a [`Queued`].
 const QUEUED_SHIFT: u8 = 5;
@@ -139,6 +141,7 @@ impl Delivery<'_> {
         topic::to_topic(self.subject, topic).then_some(())?;
         let stamped = sparkplug::stamped(self.subject, self.headers, self.payload);
         let payload = stamped.as_deref().unwrap_or(self.payload);
+        // The topic has a two-byte length prefix. QoS 1 and 2 add a two-byte packet identifier.
         let mut length = 2 + topic.len() + 2 * usize::from(self.qos > 0) + payload.len();
         if version == Version::V5 {
             properties.clear();
@@ -149,6 +152,7 @@ impl Delivery<'_> {
         if length > LENGTH_MAX || head_bytes + length > bytes_max as usize {
             return None;
         }
+        // The packet type `PUBLISH`, with the DUP, QoS and RETAIN flags.
         into.push(
             0x30 | u8::from(self.is_duplicate) << 3 | self.qos << 1 | u8::from(self.is_retained),
         );
@@ -169,6 +173,8 @@ impl Delivery<'_> {
     pub(super) fn expiry_at(&self, packet: &[u8], id_at: usize) -> usize {
         let length_at = id_at + 2 * usize::from(self.qos > 0);
         let continued = packet[length_at..].iter().take_while(|byte| **byte > 127);
+        // Skip the property length (a varint), the subscription's properties, and the expiry's
+        // identifier byte.
         length_at + continued.count() + 1 + self.properties.len() + 1
     }
 

@@ -15,8 +15,8 @@
 //! property that is a valid header also becomes one.
 //!
 //! Headers outlive the original publish: services forward them, and streams store them.
-//! `Nmqtt-Stored` is therefore only valid under its own subject, and never when it comes from a
-//! NATS client ([`without_claims`]).
+//! `Nmqtt-Stored` is therefore only valid under the subject that `Nmqtt-For` identifies, and never
+//! when it comes from a NATS client ([`clear_ids`]).
 
 use super::properties::{self, FORWARDED, Properties, Value, as_text};
 use crate::protocol::headers;
@@ -27,8 +27,8 @@ use trunkline_base::fnv::fnv_1a_32;
 
 /// The header block of a plain QoS 0 message, the most common case.
 pub const OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0\r\n\r\n";
-/// The header blocks of QoS 1 and 2 messages from a device on nats-server, whose stream holds the
-/// message.
+/// The header blocks of QoS 1 and 2 messages from an MQTT client of nats-server, whose stream holds
+/// the message.
 const OF_NATS_SERVER: [&[u8]; 2] = [
     b"NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n",
     b"NATS/1.0\r\nNmqtt-Pub:2\r\n\r\n",
@@ -54,7 +54,7 @@ pub struct Envelope<'a> {
     /// The ID of the session store that holds the message. This and the next two fields are 0 if
     /// absent.
     pub store_id: u64,
-    /// The [`hash_of`] the subject under which the session store holds the message.
+    /// The [`subject_hash`] of the subject under which the session store holds the message.
     pub subject: u32,
     pub from: u64,
     pub expiry: Option<u32>,
@@ -93,6 +93,7 @@ impl<'a> Envelope<'a> {
             }
         }
         if OF_NATS_SERVER.contains(&block) {
+            // A placeholder ID for nats-server's stream.
             own.store_id = u64::MAX;
         } else if is_republished && own.subject == 0 {
             // The session store holds the message only under its original subject.
@@ -108,7 +109,8 @@ impl<'a> Envelope<'a> {
         self.subject == 0 || self.subject == hash_of(subject)
     }
 
-    /// Whether a session store queued the message under this subject, and therefore creates a copy.
+    /// Whether a session store queued the message under this subject, and therefore creates a copy
+    /// for other session stores.
     #[inline]
     pub fn has_copy(&self, subject: &[u8]) -> bool {
         self.qos > 0 && self.store_id != 0 && self.is_for(subject)
@@ -126,8 +128,8 @@ impl<'a> Envelope<'a> {
         if self.is_retained {
             put(b"\r\nNmqtt-Retain:", 1);
         }
-        // A device's message without a session store gets a 0, which identifies it if it is
-        // forwarded.
+        // An MQTT client's message gets `Nmqtt-Stored:0` if it has no session store. The header's
+        // presence then shows that the message was forwarded, if a NATS client publishes it again.
         if self.store_id != 0 || self.subject != 0 {
             put(b"\r\nNmqtt-Stored:", self.store_id);
         }
@@ -200,15 +202,16 @@ pub fn hash_of(subject: &[u8]) -> u32 {
     fnv_1a_32(subject) | 1 << 31
 }
 
-/// Returns `block` with the headers that mark the message as held by this store under `subject`.
+/// Returns `block` with the headers that mark the message as held by the store `store_id` under
+/// `subject`.
 pub fn stored_by(block: &[u8], store_id: u64, subject: &[u8]) -> Vec<u8> {
     let block = headers::with(block, STORED, store_id.to_string().as_bytes());
     headers::with(&block, FOR, hash_of(subject).to_string().as_bytes())
 }
 
-/// Whether a NATS client's headers request that its message be queued or retained. Headers
-/// forwarded from another message do not, and are recognized by the `Nmqtt-Stored` that the server
-/// added.
+/// Whether a NATS client's headers request that its message be queued or retained. Headers that
+/// were copied from another message make no such request. They are recognized by the `Nmqtt-Stored`
+/// that the server added.
 pub fn asks_for_store(block: &[u8]) -> bool {
     let envelope = Envelope::read(block);
     (envelope.qos > 0 || envelope.is_retained) && !headers::has(block, STORED)

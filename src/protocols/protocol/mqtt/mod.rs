@@ -86,8 +86,9 @@ pub struct SubscriptionOptions(pub u8);
 impl SubscriptionOptions {
     /// The options that a Mosquitto bridge gets implicitly: No Local and Retain As Published.
     pub const OF_BRIDGE: u8 = 0b1100;
-    /// A bit that the standard reserves and the server uses internally. The session store queues
-    /// QoS 1 and 2 messages for the subscription, even if its session is clean or its QoS is 0.
+    /// A bit that the standard reserves and the server uses internally. If it is set, the session
+    /// store queues QoS 1 and 2 messages for the subscription, even if its session is clean or its
+    /// QoS is 0.
     pub const QUEUED: u8 = 0x80;
 
     pub fn asks_for_queue(self) -> bool {
@@ -107,6 +108,9 @@ impl SubscriptionOptions {
     }
 
     /// Whether the subscription gets the retained messages now.
+    ///
+    /// Bits 4 and 5 are Retain Handling: 0 means always, 1 only for a new subscription, and 2
+    /// never.
     pub fn wants_retained(self, is_new: bool) -> bool {
         self.0 >> 4 == 0 || self.0 >> 4 == 1 && is_new
     }

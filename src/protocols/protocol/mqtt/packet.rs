@@ -102,7 +102,10 @@ pub fn head(bytes: &[u8]) -> Result<Option<Head>, Fault> {
         return Ok(None);
     };
     match first {
+        // `PUBLISH` with valid flags.
         0x30..=0x35 | 0x3a..=0x3d => {}
+        // The others: `PUBACK`, `PUBREC`, `PUBREL`, `PUBCOMP`, `SUBSCRIBE`, `UNSUBSCRIBE`,
+        // `PINGREQ`, `DISCONNECT` and `AUTH`.
         CONNECT | 0x40 | 0x50 | 0x62 | 0x70 | 0x82 | 0xa2 | 0xc0 | 0xe0 | 0xf0 => {}
         // Like nats-server, accept DUP with QoS 0.
         0x38 | 0x39 => {}
@@ -128,7 +131,7 @@ pub fn head(bytes: &[u8]) -> Result<Option<Head>, Fault> {
 /// If it is neither 3.1.1 nor 5.
 pub fn version(body: &[u8]) -> Result<Version, Fault> {
     let mut fields = Fields(body);
-    // A Mosquitto bridge sets the highest bit.
+    // A Mosquitto bridge sets the highest bit of the protocol level.
     match (fields.binary()?, fields.byte()? & 0x7f) {
         (b"MQTT", 4) => Ok(Version::V311),
         (b"MQTT", 5) => Ok(Version::V5),
@@ -150,6 +153,8 @@ pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, Fault> {
     let level = fields.byte()?;
     let flags = fields.byte()?;
     let keep_alive = fields.short()?;
+    // Flag bits: 0 reserved, 1 clean start, 2 will, 3 and 4 will QoS, 5 will retain, 6 password, 7
+    // user name.
     let has = |bit: u8| flags >> bit & 1 == 1;
     let qos = flags >> 3 & 3;
     if has(0) {
@@ -197,6 +202,7 @@ pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, Fault> {
 #[inline]
 pub fn parse(first: u8, body: &[u8], version: Version) -> Result<Packet<'_>, Fault> {
     let mut fields = Fields(body);
+    // Packet type 3 is `PUBLISH`.
     if first >> 4 != 3 {
         return parse_other(first, fields, version);
     }
@@ -315,6 +321,7 @@ fn filters<'a>(fields: &mut Fields<'a>, options_of: Option<Version>) -> Result<F
             continue;
         };
         let options = fields.byte()?;
+        // From this value on, the byte has reserved bits set, or an invalid Retain Handling.
         let end = if version == Version::V5 { 0x30 } else { 3 };
         if options & 3 == 3 || options >= end {
             return malformed("the options of a subscription are invalid");

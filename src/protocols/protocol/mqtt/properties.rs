@@ -35,7 +35,8 @@ pub const FORWARDED: Kinds = Kinds::of(&[
     USER_PROPERTY,
 ]);
 
-/// Maximum total size of a packet's properties. The header that encodes them must fit in a message.
+/// Maximum total size of a packet's properties. The NATS header that carries them must fit in a
+/// message.
 const BYTES_MAX: usize = 256 << 10;
 
 pub(super) const CUT_SHORT: Fault = Fault(Reason::MALFORMED, "a field is longer than its packet");

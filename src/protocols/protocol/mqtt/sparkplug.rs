@@ -11,6 +11,7 @@ pub const TIME: &str = "Nmqtt-Death-Time";
 /// Prefix of the subjects under which birth messages are retained.
 pub const CERTIFICATES: &[u8] = b"$sparkplug.certificates.";
 
+/// The topic prefix `spBv1.0/` in subject form, where a dot is escaped as `//`.
 const NAMESPACE: &[u8] = b"spBv1//0.";
 /// The protobuf tag of the payload's first field, the timestamp.
 const TIME_TAG: u8 = 0x08;
@@ -20,11 +21,12 @@ const TIME_TAG: u8 = 0x08;
 fn kind_of(subject: &[u8]) -> Option<&[u8]> {
     let mut tokens = subject.strip_prefix(NAMESPACE)?.split(|byte| *byte == b'.');
     let kind = tokens.nth(1)?;
+    // Device messages (`D…`) end in a node ID and a device ID, and node messages only in a node ID.
     let ids = if kind.starts_with(b"D") { 2 } else { 1 };
     (tokens.count() == ids).then_some(kind)
 }
 
-/// The subject under which a birth is retained.
+/// The subject under which a birth message is retained. `None` for any other message.
 #[inline]
 pub fn certificate_of(subject: &[u8]) -> Option<Vec<u8>> {
     let is_birth = matches!(kind_of(subject)?, b"NBIRTH" | b"DBIRTH");
@@ -36,7 +38,8 @@ pub fn is_death(subject: &[u8]) -> bool {
     matches!(kind_of(subject), Some(b"NDEATH" | b"DDEATH"))
 }
 
-/// Appends the [`TIME`] to the payload of a death message. In protobuf, a field's last value wins.
+/// Returns the payload of a death message with its [`TIME`] appended as the timestamp field. In
+/// protobuf, a field's last value wins. `None` for any other message.
 #[inline]
 pub(super) fn stamped(subject: &[u8], block: &[u8], payload: &[u8]) -> Option<Vec<u8>> {
     if !is_death(subject) {

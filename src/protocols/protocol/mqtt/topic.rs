@@ -44,8 +44,8 @@ fn is_plain(byte: u8) -> bool {
     matches!(byte, b'0'..=b'=' | b'?'..=b'~' | b'-' | b'$')
 }
 
-/// Whether `text` has control characters that nats-server rejects too. Stored subjects may still
-/// contain their escapes.
+/// Whether `text` has control characters that nats-server rejects too. `ESCAPES` still lists them,
+/// because stored subjects may contain them in escaped form.
 fn has_control(text: &[u8]) -> bool {
     text.iter().any(|byte| b"\t\r\n\x0c\x7f".contains(byte))
 }
@@ -91,6 +91,7 @@ fn swap_separators(text: &[u8], from: u8, to: u8, into: &mut Vec<u8>) -> bool {
     let mut before = from;
     let mut is_usual = text.len() <= 2 * LEVELS_MAX;
     into.extend(text.iter().map(|&byte| {
+        // A separator that follows another one, or starts the text, means an empty level.
         is_usual &= is_plain(byte) | (byte == from) & (before != from);
         before = byte;
         if byte == from { to } else { byte }
@@ -181,9 +182,9 @@ pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
     (is_short && is_valid).then_some(Filter { group, pattern })
 }
 
-/// The queue group of a shared subscription, made of its name and its filter, because NATS merges
-/// all same-named groups that match a subject. Two different literal filters never match the same
-/// subject, so for those the name is enough.
+/// The queue group of a shared subscription. It consists of the name and the filter, because NATS
+/// merges all same-named groups that match a subject. Two different literal filters never match the
+/// same subject, so for those the name is enough.
 pub fn queue_group(name: &[u8], pattern: &[u8]) -> Vec<u8> {
     if name.is_empty() || Pattern::new(pattern).is_some_and(Pattern::is_literal) {
         return name.to_vec();
@@ -193,8 +194,8 @@ pub fn queue_group(name: &[u8], pattern: &[u8]) -> Vec<u8> {
     [SHARE_PREFIX, name, b"/", pattern].concat()
 }
 
-/// The NATS patterns for a filter: the pattern itself, plus `a` for `a.>`, because `a/#` matches
-/// `a`.
+/// The NATS patterns for a filter: the pattern itself, plus its parent if it ends in `>`. For
+/// example, `a/#` also matches `a`, which `a.>` does not.
 pub fn patterns(pattern: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::once(pattern).chain(pattern.strip_suffix(b".>"))
 }

@@ -1,7 +1,7 @@
 //! The send window of a connection: its queued and unacknowledged deliveries. *Hot path.*
 //!
-//! A *live* message comes from the router, and is lost with the connection. A *kept* message comes
-//! from the session store, which chooses its packet identifier and can resend it.
+//! A *live* message comes from the router, and is lost with the connection. A *stored* message
+//! comes from the session store, which chooses its packet identifier and can resend it.
 //!
 //! Invariants
 //! - No more messages are in flight than the client allows.
@@ -33,17 +33,18 @@ const QUEUE_KEPT: usize = 8;
 #[derive(Debug)]
 pub struct Window {
     terms: WindowSettings,
-    /// Number of pending lists of retained messages. Live messages are queued while it is nonzero.
+    /// Number of outstanding lookups of retained messages. Live messages are queued while it is
+    /// nonzero.
     pub holds: u32,
-    /// While nonzero, kept messages are queued too.
+    /// While nonzero, stored messages are queued too.
     pub kept_holds: u16,
     /// The time of the current call.
     pub now: Now,
     next_id: u16,
     in_flight: VecDeque<u16>,
-    /// Kept messages for which `PUBREC` was received, but `PUBREL` has not been sent.
+    /// Stored messages for which `PUBREC` was received, but `PUBREL` has not been sent.
     received: VecDeque<u16>,
-    /// The queues of kept and of live packets, in that order.
+    /// The queues of stored and of live packets, in that order.
     waiting: Option<Box<[VecDeque<Waiting>; 2]>>,
     waiting_bytes: usize,
     /// Number of messages that expired in the queue since the last [`Window::take_expired`].
@@ -85,6 +86,7 @@ pub enum Taken {
 impl Waiting {
     /// The packet identifier, or `None` for QoS 0.
     fn id(&self) -> Option<u16> {
+        // Bits 1 and 2 of the first byte are the QoS.
         let has_id = self.packet[0] & 6 != 0;
         has_id.then(|| u16::from_be_bytes([self.packet[self.id_at], self.packet[self.id_at + 1]]))
     }
@@ -134,7 +136,8 @@ impl Window {
     }
 
     /// Accepts a message from the router. `is_own` is set if this connection published it.
-    /// `lacks_copy` reports whether it crossed a stream import that drops its copy.
+    /// `lacks_copy` reports whether the message crossed a stream import that drops its copy (the
+    /// second message that carries it to other session stores).
     #[inline]
     pub fn push_live(
         &mut self,
@@ -320,6 +323,8 @@ impl Window {
             let Some(place) = oldest.filter(|at| self.in_flight[*at] == self.next_id) else {
                 return self.next_id;
             };
+            // The identifier is still in use. Move it to the back to keep the order, and try the
+            // next one.
             self.in_flight.remove(place);
             self.in_flight.push_back(self.next_id);
         }
@@ -340,7 +345,7 @@ impl Window {
         passed
     }
 
-    /// Drops the next kept message if it has expired, and returns its identifier for the session
+    /// Drops the next stored message if it has expired, and returns its identifier for the session
     /// store. Call this after [`Window::finish`] until it returns `None`.
     #[inline]
     pub fn drop_expired(&mut self, into: &mut Vec<u8>) -> Option<u16> {
@@ -353,13 +358,13 @@ impl Window {
         Some(id)
     }
 
-    /// Returns the number of messages, live or kept, that expired since the last call.
+    /// Returns the number of messages, live or stored, that expired since the last call.
     #[inline]
     pub fn take_expired(&mut self) -> u32 {
         std::mem::take(&mut self.expired)
     }
 
-    /// Records the `PUBREC` for a kept message.
+    /// Records the `PUBREC` for a stored message.
     pub fn note_received(&mut self, id: u16) {
         if self.received.len() < self.in_flight.len() {
             self.received.push_back(id);
@@ -387,7 +392,7 @@ impl Window {
         self.send_waiting(into);
     }
 
-    /// Sends queued packets, as far as the client's limit and the holds allow.
+    /// Sends queued packets, as far as the client's limit and the pauses allow.
     #[inline]
     pub fn send_waiting(&mut self, into: &mut Vec<u8>) {
         let Some(mut all) = self.waiting.take_if(|_| self.kept_holds == 0) else {
@@ -404,6 +409,8 @@ impl Window {
     fn send_from(&mut self, queue: &mut VecDeque<Waiting>, is_kept: bool, into: &mut Vec<u8>) {
         while let Some(first) = queue.front() {
             let has_expired = first.expires_at <= self.now;
+            // An expired stored message stays queued for `drop_expired`, which reports its
+            // identifier.
             let stays = if has_expired { is_kept } else { self.is_full() };
             if stays && first.id().is_some() {
                 return;

@@ -41,7 +41,7 @@ pub fn connack(
         | Reason::USE_ANOTHER_SERVER => 3,
         Reason::BAD_CREDENTIALS => 4,
         Reason::NOT_AUTHORIZED => 5,
-        // nats-server's code.
+        // 3.1.1 defines no code for this, so use nats-server's.
         Reason::UNSUPPORTED_QOS => 0x10,
         _ => return,
     };
@@ -65,6 +65,7 @@ pub fn filters_ack(version: Version, first: u8, id: u16, codes: &[u8], into: &mu
     match (version, first) {
         (Version::V5, _) => packet(first, &id, Some(b""), codes, into),
         (Version::V311, SUBACK) => {
+            // In 3.1.1, the only failure code is 0x80.
             let codes: Vec<u8> = codes.iter().map(|code| *code.min(&0x80)).collect();
             packet(first, &id, None, &codes, into);
         }

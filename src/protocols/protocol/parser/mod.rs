@@ -110,9 +110,10 @@ pub fn next_publish<'a>(
     Some((message, end + 2))
 }
 
-/// Like [`next_publish`], but returns a uniform batch. With `more`, the batch includes subsequent
-/// messages that have an identical control line. A message is never batched if it has a reply
-/// subject, or is large enough to be shared instead of copied.
+/// Like [`next_publish`], but returns a uniform batch (messages that differ only in their
+/// payloads). With `batching`, the batch includes subsequent messages that have an identical
+/// control line. A message is never batched if it has a reply subject, or is large enough to be
+/// shared instead of copied.
 #[inline(always)]
 pub fn next_uniform<'a>(
     bytes: &'a [u8],
@@ -178,7 +179,7 @@ pub fn subjects<'a>(bytes: &'a [u8], limits: &Limits) -> impl Iterator<Item = &'
 /// Caches the last message's parsed control line. Most publishers repeat the same line, and
 /// comparing bytes is cheaper than parsing.
 ///
-/// The line was checked against the limits in force at the time, so the caller must use a new memo
+/// The line was checked against the limits in force at the time, so the caller must use a new cache
 /// when they change.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LineMemo<'a> {
@@ -220,6 +221,7 @@ impl Line {
         let subject_end = blank_from(bytes, subject)?;
         let mut reply_end = subject_end;
         let mut header_len = 0;
+        // The second argument is either a length or the reply subject.
         let mut number = number_from(bytes, subject_end + 1);
         if number.is_none() {
             reply_end = blank_from(bytes, subject_end + 1)?;
@@ -260,7 +262,7 @@ fn blank_from(bytes: &[u8], start: usize) -> Option<usize> {
     while let Some(eight) = bytes.get(at..).and_then(|left| left.first_chunk::<8>()) {
         let eight = u64::from_le_bytes(*eight);
         // Sets the high bit of each byte below b'!'. The subtraction may borrow from the next
-        // bytes, so only the first mark is reliable.
+        // bytes, so only the lowest set bit is reliable.
         let found = eight.wrapping_sub(ONES * 0x21) & !eight & (ONES * 0x80);
         if found != 0 {
             return Some(at + found.trailing_zeros() as usize / 8);
@@ -316,7 +318,7 @@ fn check_publish(
 }
 
 /// Returns the length of the whole operation, or `None` if the body or its CRLF is incomplete. The
-/// body starts at `body` and has `size` bytes.
+/// body starts at `body_offset` and has `size` bytes.
 #[inline]
 fn complete(bytes: &[u8], body: usize, size: usize) -> Result<Option<usize>, ParseError> {
     let end = body + size;
@@ -512,7 +514,8 @@ fn publish_loose<'a>(
     let bad = |of_plain, with_header| {
         ParseError::BadArguments(if with_headers { with_header } else { of_plain })
     };
-    // nats-server leaves line ends in a subject, and writes them into the lines of other clients.
+    // Unlike nats-server, also split at line ends. nats-server leaves them in a subject, and so
+    // writes them into the control lines of other clients.
     let (found, count) = split(args);
     let numbers = 1 + usize::from(with_headers);
     let (subject, reply, lengths) = match count.checked_sub(numbers) {

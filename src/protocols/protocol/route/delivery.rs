@@ -11,8 +11,8 @@ const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 /// dots.
 const DOTS_BEFORE_SUBJECT: usize = 8;
 
-/// The response to a [`tracked`] delivery that the worker's server sends when the worker
-/// disconnects.
+/// The response that a worker's server sends for a [`with_tracking`] delivery if the worker (the
+/// client that received the delivery) disconnects.
 pub const DISCONNECTED: &[u8] = b"-GONE";
 const TRACKED_END: &[u8] = b"Trunkline-Redeliver: on-disconnect\r\n\r\n";
 
@@ -51,15 +51,14 @@ pub fn split_reply(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((&reply[..at], &reply[at + 1..])).filter(|(_, shown)| !shown.is_empty())
 }
 
-/// Appends the stored subject `shown` to a delivery's reply subject. `None` if the message is not a
-/// delivery.
+/// Appends `stored_subject` to a delivery's reply subject. `None` if the message is not a delivery.
 pub fn join_reply(reply: &[u8], shown: &[u8]) -> Option<Vec<u8>> {
     let is_delivery = reply.starts_with(ACK_PREFIX);
     is_delivery.then(|| [reply, b"@", shown].concat())
 }
 
 /// Whether these are the headers of a direct get response. The stream appends its own headers last,
-/// and those of a republished message end differently.
+/// so the last two names decide. The headers of a republished message end with other names.
 pub fn is_direct_get_response(block: &[u8]) -> bool {
     let mut last: [&[u8]; 2] = [b""; 2];
     for (name, _) in headers::iter(block) {

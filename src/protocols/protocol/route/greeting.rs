@@ -5,12 +5,14 @@
 use serde::{Deserialize, Serialize};
 use trunkline_configuration::model::SubjectRules;
 
-/// The server-to-server protocol version that Trunkline implements, which added message traces.
+/// The server-to-server protocol version that Trunkline implements. This version added message
+/// traces.
 pub const ROUTE_PROTOCOL: i64 = 3;
-/// The lowest protocol version accepted on a route port, which added accounts.
+/// The lowest protocol version accepted on a route port. This version added accounts.
 pub const ROUTE_PROTOCOL_MIN: i64 = 2;
 
-/// The `INFO` describes another cluster, which the receiver should dial too.
+/// A value of `gateway_cmd`: the `INFO` describes another cluster, which the receiver should dial
+/// too.
 pub const GATEWAY_GOSSIP: u8 = 1;
 /// This command and the next bracket the initial list of an account's subscriptions.
 pub const GATEWAY_LIST_BEGINS: u8 = 2;
@@ -82,7 +84,7 @@ pub struct RouteInfo {
     pub route_acc_add_reqid: String,
     #[serde(skip_serializing_if = "is_default")]
     pub gossip_mode: GossipMode,
-    /// The `INFO` is about this gateway.
+    /// The name of the gateway that the `INFO` describes.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway: String,
     /// The gateway addresses of the server's cluster, and of the server itself, as `host:port`.
@@ -93,7 +95,7 @@ pub struct RouteInfo {
     /// [`GATEWAY_GOSSIP`], [`GATEWAY_LIST_BEGINS`] or [`GATEWAY_LIST_ENDS`].
     #[serde(skip_serializing_if = "is_default")]
     pub gateway_cmd: u8,
-    /// The account of a list, as Base64.
+    /// The account whose subscription list starts or ends, as Base64.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway_cmd_payload: String,
     /// The server supports `_GR_` in reply subjects.
@@ -116,8 +118,9 @@ pub struct RouteInfo {
     /// The shard count, sent on routes by a Trunkline server that accepts replica links.
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_shards: u8,
-    /// Requests a replica link between a shard of the sender and a shard of the receiver. A new
-    /// connection becomes the link itself. On a route, this asks the receiver to dial the link.
+    /// Requests a replica link between a shard of the sender and a shard of the receiver. The value
+    /// is the two shard numbers. On a new connection, that connection becomes the link. On a route,
+    /// this asks the receiver to dial the link.
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_replica_link: Option<[u8; 2]>,
     #[serde(skip_serializing_if = "is_default")]
@@ -136,7 +139,7 @@ pub struct RouteInfo {
     #[serde(skip_serializing_if = "is_default")]
     pub acc_is_sys: bool,
     /// The `max_payload` of this leaf node link. It also signals that this Trunkline server accepts
-    /// [`GROWTH_BYTES`] of additional headers.
+    /// `HEADER_GROWTH_BYTES` of additional headers.
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_max_payload: usize,
 }

@@ -1,5 +1,5 @@
 //! The gateway reply prefix (the *mark*): `_GR_.<cluster>.<server>.`. It routes a reply to the
-//! requester's server, even if no other server knows of the subscription yet.
+//! requester's server, even if no other server knows of the reply subscription yet.
 
 use sha2::{Digest, Sha256};
 

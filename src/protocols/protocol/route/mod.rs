@@ -37,7 +37,8 @@ pub const WEIGHT_MAX: u32 = 999_999_999;
 /// A complete operation from a remote server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteOp<'a> {
-    /// Canonical messages without queue groups, whose tails can be forwarded verbatim.
+    /// Messages in canonical form (single spaces and CRLF) and without queue groups. Their tails
+    /// (the bytes after the subject) can be forwarded verbatim.
     Messages {
         account: &'a [u8],
         uniform: UniformBatch<'a>,
@@ -61,7 +62,8 @@ pub enum RouteOp<'a> {
     Err(&'a [u8]),
 }
 
-/// An interest update: the remote server's new number of subscriptions of one kind.
+/// An interest update: the remote server's new number of subscriptions for one pattern and queue
+/// group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Announced<'a> {
     /// Empty for the server's own clients.
@@ -71,7 +73,8 @@ pub struct Announced<'a> {
     pub pattern: &'a [u8],
     /// Empty for plain subscriptions.
     pub queue: &'a [u8],
-    /// 0 for none; 1 for any number of plain subscriptions. At most [`WEIGHT_MAX`].
+    /// The member count of a queue group, or 1 for any number of plain subscriptions. 0 withdraws
+    /// the interest. At most [`WEIGHT_MAX`].
     pub weight: u32,
 }
 
@@ -85,8 +88,8 @@ impl<'a> Groups<'a> {
     }
 
     /// How often the first name is repeated. Between Trunkline servers, this counts how often the
-    /// message was handed on, and such a message goes to the groups only. Clients cannot cause a
-    /// repetition, and nats-server treats the repeats as one name.
+    /// message was rerouted. A rerouted message goes to the queue groups only. Clients cannot cause
+    /// a repetition, and nats-server treats the repeats as one name.
     pub fn repetitions(self) -> usize {
         let mut names = self.names();
         let first = names.next();

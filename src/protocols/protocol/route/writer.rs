@@ -1,6 +1,7 @@
 //! Encodes interest updates and messages for a remote server. *Hot path.*
 //!
-//! As for a client, a message without queue groups is a head followed by the publisher's tail.
+//! As for a client, a message without queue groups is a head (up to the subject) followed by the
+//! tail (the rest, as the publisher sent it).
 
 use super::WEIGHT_MAX;
 use super::greeting::{GATEWAY_LIST_BEGINS, GATEWAY_LIST_ENDS};
@@ -39,8 +40,8 @@ pub fn write_leaf_head(message: &Message<'_>, keeps_headers: bool, into: &mut Ve
     write_word(message.subject, into);
 }
 
-/// Writes a whole message for a route that supports headers. For a JetStream delivery, the stored
-/// subject `shown` is appended to the reply subject ([`super::delivery`]).
+/// Writes a whole message for a route that supports headers. For a JetStream delivery,
+/// `stored_subject` is appended to the reply subject ([`super::delivery`]).
 #[inline]
 pub fn write_whole(
     account: &[u8],
@@ -81,12 +82,13 @@ pub fn write_origin_line_end<'g>(
     write_line_end(message, keeps_headers, groups, into);
     if !keeps_headers || message.header_len.is_none() {
         let size_at = memchr::memrchr(b' ', into).map_or(0, |blank| blank + 1);
+        // Insert a header length of 0 before the size.
         into.splice(size_at..size_at, *b"0 ");
     }
 }
 
-/// Sends an inbound gateway an empty subscription list for an account, so that only subsequent
-/// subscriptions count.
+/// Writes an empty subscription list of an account for an inbound gateway. The other server then
+/// starts from no interest, and applies the subscriptions that follow.
 pub fn write_empty_list(gateway: &str, account: &str, into: &mut Vec<u8>) {
     for command in [GATEWAY_LIST_BEGINS, GATEWAY_LIST_ENDS] {
         let info = serde_json::json!({

@@ -12,7 +12,7 @@
 //!
 //! ```text
 //! Start ─► AwaitTlsFirst ─► DetectTls ─► ProxyHeader ─► DetectTlsAgain
-//!       ─► BeginTls ─► Tls ─► Upgrade ─► Over
+//!       ─► StartTls ─► Tls ─► Upgrade ─► Done
 //! ```
 //!
 //! The driver supplies received bytes and the time, and executes each [`Step`].
@@ -67,7 +67,7 @@ pub struct Greeting {
 }
 
 impl Greeting {
-    /// For connections without stages.
+    /// For connections without stages (no TLS, PROXY header or WebSocket).
     pub const PLAIN: Greeting = Greeting {
         tls: TlsOffer::NONE,
         insists_on_tls: false,
@@ -138,6 +138,7 @@ impl Refusal {
     /// Converts the rejection to a monitoring failure. Those that load balancer probes cause are
     /// marked as expected.
     pub fn failure(&self) -> failures::Failure {
+        // `is_probe` is `true` if a load balancer's probe may be the cause.
         let refused = |name, text, is_probe| {
             let reason = Reason::new(Outcome::RefusedConnection, name);
             failures::Failure::new(reason.expected_if(is_probe), text)
@@ -181,7 +182,7 @@ pub struct Handshake {
     deadline: Now,
     /// The deadline for the WebSocket upgrade request.
     upgrade_by: Now,
-    /// `INFO` follows the TLS handshake.
+    /// Whether the TLS handshake comes before `INFO`.
     is_tls_first: bool,
     wants_tls: bool,
 }
@@ -258,8 +259,8 @@ impl Handshake {
         }
     }
 
-    /// Returns why the handshake failed after the peer disconnected, or `None` if it is not worth
-    /// logging. `error` is the socket's read error, or `None` if the peer closed it.
+    /// Handles the peer's disconnect. Returns why the handshake failed, or `None` if it is not
+    /// worth logging. `error` is the socket's read error, or `None` if the peer closed it.
     pub fn cut_off(&self, error: Option<&str>) -> Option<Refusal> {
         match &self.phase {
             Phase::ProxyHeader { .. } => {

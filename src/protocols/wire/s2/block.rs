@@ -30,8 +30,12 @@ fn elements(mut input: Input<'_>, len: usize, plain: &mut Vec<u8>) -> Option<()>
     while let Some(tag) = input.number(1) {
         let room = len - plain.len();
         let upper = tag >> 2;
+        // The low two bits are the element type: 0 is a literal, and 1, 2 and 3 are copies with
+        // offsets of 11, 16 and 32 bits.
         let count = match tag & 3 {
             0 => {
+                // A literal stores its length minus one. The values 60 to 63 mean that it follows
+                // in 1 to 4 bytes.
                 let count = match upper {
                     ..60 => upper,
                     _ => input.number(upper - 59)?,

@@ -1,7 +1,8 @@
-//! The stage that compresses a connection between servers with S2. *Hot path* of such connections.
+//! The stage (a step between a socket and its session) that compresses a connection between servers
+//! with S2. *Hot path* of such connections.
 //!
 //! S2 extends Snappy's framing and block formats. This stage writes Snappy, which every S2 reader
-//! accepts, and reads both (`block`).
+//! accepts, and reads both formats (see `block`).
 //!
 //! ```text
 //! chunk: kind (1 byte), length (3 bytes) | masked CRC-32C of the plain bytes (4 bytes), data
@@ -27,7 +28,7 @@ const HEAD_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// The largest block that S2 allows.
 const BLOCK_BYTES_MAX: usize = 4 << 20;
-/// The size of written blocks, which equals that of a batch.
+/// The size of written blocks, which equals that of an outbox's send batch.
 const WRITTEN_BLOCK_BYTES: usize = 64 << 10;
 /// Maximum buffer capacity that is retained after a chunk.
 const BUFFER_BYTES_KEPT: usize = 2 * WRITTEN_BLOCK_BYTES;
@@ -125,6 +126,7 @@ impl S2 {
         }
         self.plain.clear();
         decode(&self.carry, &mut self.plain)?;
+        // An S2 block is charged like a TLS record.
         let steps = price::RECORD + self.plain.len() / price::RECORD_BYTES;
         if !self.plain.is_empty() {
             let read = session.read(&mut self.plain);

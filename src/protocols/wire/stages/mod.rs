@@ -1,6 +1,8 @@
 //! The stages between one socket and its session. *Hot path* with TLS; a plain connection has none.
 //!
-//! Each stage has a slot, and the slots have a fixed order. An empty slot costs one check.
+//! A *stage* transforms bytes: TLS, WebSocket framing or S2 compression. To *open* is to decode
+//! input, and to *seal* is to encode output. Each stage has a slot, and the slots have a fixed
+//! order. An empty slot costs one check.
 //!
 //! ```text
 //! received bytes ─► handshake                 until the session begins
@@ -13,12 +15,12 @@
 //! - `handshake::Established` carries it, and [`Stages::establish`] installs it;
 //! - in [`Stages::open`], it decodes the previous stage's output;
 //! - in [`Stages::seal`], it encodes the batch before the other stages do;
-//! - in [`Stages::say_goodbye`], it closes before the others do.
+//! - in [`Stages::queue_close`], it closes before the others do.
 //!
 //! Invariants
 //! - Session output during the handshake (`INFO`) is sent unchanged. Later batches are sealed.
 //! - `outgoing` is sent before any batch that is sealed after it.
-//! - The value is not tied to a shard, and can move to another with its socket.
+//! - `Stages` is not tied to a shard, and can move to another shard with its socket.
 
 use super::handshake::{Established, Handshake, HandshakeInfo, Step};
 use super::listener::ListenerPolicy;
@@ -285,6 +287,7 @@ impl Stages {
             return Ok(());
         };
         let sealed = tls.seal(slices, len, into);
+        // Keep the bytes written so far as pending output of the stages, and leave `out` empty.
         if sealed.is_err() {
             std::mem::swap(&mut self.outgoing, into);
         }

@@ -10,7 +10,7 @@
 //!   keys. rustls rotates these keys every six hours under a lock, which is taken once per
 //!   handshake and never for a message.
 //! - It never resumes another acceptor's session, so no session outlives the revocation lists that
-//!   its certificate was checked against.
+//!   the client's certificate was checked against.
 
 use super::algorithms;
 use super::certificates::{self, Own};
@@ -230,8 +230,8 @@ impl Acceptor {
     }
 
     /// Returns a configuration for a listener without client certificates, such as the monitoring
-    /// port. It shares no sessions with the others, because a session without a certificate must
-    /// not be resumed where one is required.
+    /// port. It shares no sessions with this acceptor's other configurations, because a session
+    /// without a certificate must not be resumed where one is required.
     ///
     /// # Errors
     /// If rustls rejects the configuration.
@@ -251,6 +251,7 @@ impl Parts {
             },
         };
         let mut config = self.config_without_sessions(witness)?;
+        // After the handshake, our own record layer takes over the keys.
         config.enable_secret_extraction = true;
         config.send_tls13_tickets = TICKETS;
         config.ticketer = tickets;
@@ -365,8 +366,8 @@ pub(super) struct RecordingVerifier {
     refusal: OnceLock<Failure>,
 }
 
-/// Explains why a handshake ended with `error`, preferring the witness's reason if it rejected the
-/// chain.
+/// Explains why a handshake ended with `error`, preferring the recording verifier's reason if it
+/// rejected the chain.
 pub(super) fn failure_of(error: &Error, witness: Option<&RecordingVerifier>) -> Failure {
     let refusal = witness.and_then(|witness| witness.refusal.get().cloned());
     refusal.unwrap_or_else(|| Failure::of(error, &[]))

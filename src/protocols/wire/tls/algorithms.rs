@@ -18,7 +18,7 @@ const TLS_1_3: [SupportedCipherSuite; 3] = [
     suite::TLS13_CHACHA20_POLY1305_SHA256,
 ];
 
-/// The suites of TLS 1.2 that rustls has.
+/// The suites of TLS 1.2 that rustls supports.
 const TLS_1_2: [SupportedCipherSuite; 6] = [
     suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
     suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
@@ -40,7 +40,7 @@ const OTHER_NAMES: [(&str, SupportedCipherSuite); 2] = [
     ),
 ];
 
-/// nats-server's names and order.
+/// The supported curves, with nats-server's names and in its order of preference.
 const CURVES: [(&str, &dyn SupportedKxGroup); 6] = [
     ("X25519MLKEM768", curve::X25519MLKEM768),
     ("SecP256r1MLKEM768", curve::SECP256R1MLKEM768),
@@ -62,10 +62,10 @@ pub(super) fn name(suite: SupportedCipherSuite) -> &'static str {
     }
 }
 
-/// aws-lc with the given suites and curves. An empty list means the default.
+/// Returns an aws-lc provider with the given suites and curves. An empty list means the default.
 ///
 /// # Errors
-/// An unknown name.
+/// If a name is unknown.
 pub(super) fn provider(suites: &[String], curves: &[String]) -> Result<CryptoProvider, String> {
     Ok(CryptoProvider {
         cipher_suites: cipher_suites(suites)?,

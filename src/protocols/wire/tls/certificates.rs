@@ -2,8 +2,8 @@
 //! handshake.*
 //!
 //! A client that sends a server name (SNI) gets the first certificate that matches the name and
-//! that it supports. Other clients get the first one that they support or, failing that, the first
-//! of all, as in Go.
+//! whose signature scheme the client supports. Otherwise it gets the first supported certificate
+//! or, if there is none, the first configured one, as in Go.
 
 use super::{peer, pem_file};
 use rustls::client::verify_server_name;
@@ -21,7 +21,7 @@ pub(super) struct Own {
     certificates: Vec<Arc<CertifiedKey>>,
 }
 
-/// A certificate with its key, as read from their files.
+/// The paths and contents of a certificate file and its key file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Files<'a> {
     pub(super) certificate: (&'a Path, &'a [u8]),
@@ -104,7 +104,8 @@ pub(super) fn weak_rsa_bits(der: &[u8]) -> Option<usize> {
     peer::rsa_bits(der).filter(|bits| *bits < RSA_BITS_MIN)
 }
 
-/// rustls does not sign with smaller keys, and webpki does not accept their signatures.
+/// The minimum RSA key size. rustls does not sign with smaller keys, and webpki does not accept
+/// their signatures.
 pub(super) const RSA_BITS_MIN: usize = 2048;
 
 /// All certificates in a PEM file.
@@ -124,6 +125,7 @@ pub(super) fn certificates(
         return Err(format!("{path} has no certificate in it (PEM)"));
     }
     for der in &chain {
+        // Only checks that the certificate can be parsed.
         peer::not_after(der)
             .map_err(|error| format!("a certificate in {path} cannot be read: {error}"))?;
     }

@@ -32,8 +32,8 @@ pub struct Connector {
 
 impl Connector {
     /// Builds a connector. `hosts` are the hosts of the configured URLs. Servers gossip IP
-    /// addresses, so a server that is dialled by address may present a certificate for any of these
-    /// names, as in nats-server.
+    /// addresses, so a server that is dialled by address may present a certificate for any host
+    /// name in `hosts`, as in nats-server.
     ///
     /// # Errors
     /// The first error, naming its file.
@@ -44,6 +44,7 @@ impl Connector {
     ) -> Result<Connector, String> {
         let provider = Arc::new(algorithms::provider(&tls.cipher_suites, &tls.curves)?);
         let clock = world.clock();
+        // These warnings are discarded. Only those about revocation lists are reported.
         let warnings = &mut Vec::new();
         let (roots, from) = if tls.insecure && tls.ca_file.is_none() {
             (Authorities::none(), String::new())
@@ -75,6 +76,7 @@ impl Connector {
             Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
             None => builder.with_no_client_auth(),
         };
+        // After the handshake, our own record layer takes over the keys.
         config.enable_secret_extraction = true;
         config.resumption = Resumption::disabled();
         Ok(Connector {

@@ -1,8 +1,8 @@
 //! Key exchange on the curve P-521, which rustls does not have.
 //!
-//! Clients do not need it: all that have P-521 have P-256 too. Configuration files do:
-//! nats-server's own example names `CurveP521`, and such a file must work here. aws-lc does the
-//! arithmetic, as for rustls's own curves. *Once per handshake.*
+//! No client needs this curve, because every client with P-521 also supports P-256. It exists for
+//! configuration files: nats-server's own example names `CurveP521`, and such a file must work
+//! here. aws-lc does the arithmetic, as for rustls's own curves. *Once per handshake.*
 
 use aws_lc_rs::agreement::{
     Algorithm, ECDH_P521, EphemeralPrivateKey, PublicKey, UnparsedPublicKey, agree_ephemeral,
@@ -17,7 +17,8 @@ pub(super) const SECP521R1: &dyn SupportedKxGroup = &CurveP521;
 
 static ALGORITHM: &Algorithm = &ECDH_P521;
 
-/// The first byte of an uncompressed point. TLS allows no other format, aws-lc does.
+/// The first byte of an uncompressed point. TLS allows no other format, but aws-lc would accept
+/// others.
 const UNCOMPRESSED: u8 = 4;
 
 #[derive(Debug)]

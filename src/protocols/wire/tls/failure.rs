@@ -55,6 +55,7 @@ impl Failure {
     }
 }
 
+/// Go's wording for a rustls error.
 fn text(error: &Error) -> String {
     match error {
         Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_text(*alert)),
@@ -126,7 +127,8 @@ fn bare_name(presented: &str) -> &str {
 fn certificate_text(error: &CertificateError) -> String {
     const INVALID_NOW: &str = "certificate has expired or is not yet valid";
     match error {
-        // An authority with the same name but a different key is a different authority.
+        // A bad signature counts as an unknown authority: one with the same name but a different
+        // key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "certificate signed by unknown authority".to_owned()
         }

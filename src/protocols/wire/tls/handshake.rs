@@ -3,7 +3,7 @@
 //!
 //! rustls is fed one record at a time, so it never decrypts data that follows the handshake: those
 //! bytes belong to the [`Stream`]. A handshake takes 0.3 ms with a 2048-bit RSA key, and 0.1 ms
-//! with a P-256 key (docs/decisions/0007). The driver decides when to schedule it.
+//! with a P-256 key (docs/decisions/0007). The driver decides when to schedule the handshake.
 
 use super::acceptor::{RecordingVerifier, failure_of};
 use super::failure::Failure;
@@ -181,7 +181,7 @@ impl TlsHandshake {
         Ok(is_whole)
     }
 
-    /// Lets rustls process the exposed records. Returns whether the handshake is finished.
+    /// Lets rustls process the exposed records. Returns `true` once the handshake is finished.
     fn step(&mut self, incoming: &mut Vec<u8>, outgoing: &mut Vec<u8>) -> Result<bool, Failure> {
         loop {
             let stepped = self.connection.step(&mut incoming[..self.shown], outgoing);
@@ -267,7 +267,8 @@ fn secured(connection: &CommonState) -> Result<TlsInfo, Failure> {
     })
 }
 
-/// Checks what rustls does not check: pinned certificates.
+/// Checks what rustls does not: that a required client certificate is present, and that it is
+/// pinned if pins are configured.
 fn examine(acceptor: &Acceptor, peer: &[PeerCertificate]) -> Result<(), Failure> {
     let leaf = peer.first();
     if acceptor.verifies() && leaf.is_none() {
@@ -301,6 +302,7 @@ fn check_pins(
 
 /// Encodes a fatal plaintext alert, for use before keys exist.
 fn alert(description: AlertDescription) -> [u8; HEADER_BYTES + 2] {
+    // Record type, version 3.1, length 2, level fatal (2), and the description.
     [ALERT, 3, 1, 0, 2, 2, u8::from(description)]
 }
 

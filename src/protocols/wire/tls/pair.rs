@@ -65,7 +65,8 @@ pub(crate) enum Purpose {
 }
 
 impl TestTlsEnvironment {
-    /// With `ca.pem`, and a server certificate for `localhost` in `server.pem` and `server.key`.
+    /// Creates an environment with `ca.pem`, and a server certificate for `localhost` in
+    /// `server.pem` and `server.key`.
     pub(crate) fn new() -> TestTlsEnvironment {
         let key = KeyPair::generate().unwrap();
         let mut params = params("test authority", &[]);
@@ -81,7 +82,7 @@ impl TestTlsEnvironment {
         world
     }
 
-    /// Sets the clock for everything created from this world.
+    /// Sets the clock for everything created from this environment.
     pub(crate) fn set_today(&self, today: u64) {
         self.today.store(today, Relaxed);
     }
@@ -94,7 +95,8 @@ impl TestTlsEnvironment {
         &self.files[Path::new(name)]
     }
 
-    /// Makes `name.pem` and `name.key`.
+    /// Issues a certificate with the alternative names `names`, and stores it as `name.pem` and
+    /// `name.key`.
     pub(crate) fn issue(&mut self, name: &str, names: &[&str], purpose: Purpose) {
         self.issue_as(name, params(name, names), purpose);
     }

@@ -35,8 +35,8 @@ pub struct PeerCertificate {
     pub key_sha256: [u8; 32],
     /// The expiry time, in Unix seconds.
     pub not_after: i64,
-    /// The certificate's serial number and bytes. A leaf also lists those of the rest of its chain,
-    /// because revoking any of them revokes the leaf.
+    /// The serial number and DER bytes of this certificate. In a leaf, the entries for the rest of
+    /// its chain follow, because revoking any certificate of the chain revokes the leaf.
     pub chain: Vec<(Serial, Arc<[u8]>)>,
 }
 
@@ -169,7 +169,8 @@ impl PeerCertificate {
         KNOWN_ATTRIBUTES.iter().filter_map(move |(oid, name)| {
             let mut same: Vec<&Attribute> = all().filter(|one| one.oid == *oid).collect();
             if matches!(*name, "CN" | "SERIALNUMBER") {
-                // Go keeps the last one only.
+                // Go keeps only the last value of these two attributes, and omits it if it is
+                // empty.
                 same = same.pop().into_iter().collect();
                 same.retain(|one| !one.value.is_empty());
             }

@@ -12,10 +12,12 @@ pub(super) fn separated(text: &[u8]) -> String {
     text.replace("----------BEGIN", "-----\n-----BEGIN")
 }
 
-/// Like `separated`, but also strips indentation. For files in which no section may be missed.
+/// Like `separate_sections`, but also strips indentation. For files in which no section may be
+/// missed.
 ///
 /// # Errors
-/// If something that the parser would skip might be a section.
+/// If the file has binary data or a damaged marker line. The parser would skip either, although it
+/// might be a section.
 pub(super) fn complete(text: &[u8]) -> Result<String, &'static str> {
     let mut whole = String::new();
     for line in separated(text).lines().map(str::trim) {

@@ -9,7 +9,8 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 
 const WINDOW: Duration = Duration::from_secs(1);
-/// The low bits of the state are the count. The others are the end of the window in milliseconds.
+/// The number of low bits of `RateLimiter::state` that hold the count. The other bits hold the end
+/// of the window in milliseconds.
 const COUNT_BITS: u32 = 24;
 const COUNT_MAX: u64 = (1 << COUNT_BITS) - 1;
 
@@ -46,6 +47,7 @@ impl Rate {
             .state
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
             .unwrap_or_else(|state| state);
+        // `fetch_update` returns the previous state, so recompute the state that it stored.
         let count = next(before).unwrap_or_default() & COUNT_MAX;
         let is_allowed = count <= self.limit;
         if !is_allowed {

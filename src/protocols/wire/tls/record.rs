@@ -82,7 +82,7 @@ pub(super) fn whole_len(bytes: &[u8]) -> Option<usize> {
     Some(HEADER_BYTES + usize::from(u16::from_be_bytes([high, low])))
 }
 
-/// A key and its state.
+/// The key, IV and sequence number of one direction of a connection.
 #[derive(Debug)]
 struct Key {
     key: LessSafeKey,
@@ -347,7 +347,7 @@ impl Opener {
             .key
             .open_in_place(nonce, Aad::from(header), body)
             .map_err(|_| RecordError::BadMac)?;
-        // Padding counts as plaintext, too (RFC 8446 §5.4).
+        // Padding counts as plaintext, too (RFC 8446 §5.4). The extra byte is the content type.
         if plain.len() > PLAIN_BYTES_MAX + 1 {
             return Err(RecordError::TooLong(plain.len() - 1));
         }

@@ -1,9 +1,9 @@
 //! TLS session resumption. *Once per handshake.*
 //!
-//! A resuming client presents no certificate: the one from the original session applies. rustls
-//! would keep resuming a session for hours after that certificate expired, whereas Go falls back to
-//! a full handshake and reports why the client is rejected. To match Go, each stored session is
-//! prefixed with the expiry time of its certificates.
+//! A resuming client presents no certificate: the certificate from the original session applies.
+//! rustls would keep resuming a session for hours after that certificate expired, whereas Go falls
+//! back to a full handshake and reports why the client is rejected. To match Go, each stored
+//! session is prefixed with the expiry time of its certificates.
 
 use super::peer::PeerCertificate;
 use rustls::server::{ProducesTickets, StoresServerSessions};
@@ -55,7 +55,7 @@ impl Resumption {
         if i64::try_from(now).ok()? > not_after {
             return None;
         }
-        // The client gets a new ticket, for the same certificates.
+        // The client will get a new ticket for the same certificates, so carry their expiry over.
         self.not_after.store(not_after, Relaxed);
         Some(session.to_vec())
     }

@@ -36,9 +36,9 @@ const SEQUENCE: u8 = 0x30;
 #[derive(Debug)]
 pub struct Revocations {
     serials: BTreeSet<Serial>,
-    /// The names and keys of revoked authorities in `ca_file`. A peer need not present their
-    /// certificates, and a successor may have the same name, so only a signature check tells them
-    /// apart.
+    /// The names and keys of revoked authorities in `ca_file`. A peer need not present an
+    /// authority's certificate, and a successor authority may have the same name. So only a
+    /// signature check shows which of them issued a certificate.
     authorities: BTreeSet<([u8; 32], Vec<u8>)>,
     algorithms: Algorithms,
 }
@@ -140,6 +140,8 @@ impl Revocations {
         own.chain.iter().any(|(serial, der)| self.has(serial, der))
     }
 
+    /// Whether a CRL lists the certificate, or a revoked authority signed it. A certificate that
+    /// names a revoked authority as its issuer and cannot be parsed counts as revoked.
     fn has(&self, serial: &Serial, der: &[u8]) -> bool {
         let has_signed = |key: &[u8]| match (SubjectPublicKeyInfo::from_der(key), peer::parsed(der))
         {

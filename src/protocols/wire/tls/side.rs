@@ -30,7 +30,7 @@ pub(super) enum Keys {
     Client(KernelConnection<ClientConnectionData>),
 }
 
-/// The sequence number and key for the next record.
+/// The result of a key update: the sequence number and key for the next record.
 type Renewed = Result<(u64, ConnectionTrafficSecrets), Error>;
 
 impl Side {
@@ -97,6 +97,7 @@ fn follow<Data>(
     let outcome = match state? {
         ConnectionState::EncodeTlsData(mut message) => {
             let start = outgoing.len();
+            // Encoding into an empty buffer fails, and reports the required size.
             if let Err(EncodeError::InsufficientSize(size)) = message.encode(&mut []) {
                 outgoing.resize(start + size.required_size, 0);
                 let written = message.encode(&mut outgoing[start..]).unwrap_or_default();

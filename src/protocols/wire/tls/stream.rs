@@ -1,5 +1,5 @@
-//! An established TLS connection. Decrypts received bytes in place, and encrypts one batch at a
-//! time. *Hot path.*
+//! An established TLS connection. Decrypts (*opens*) received bytes in place, and encrypts
+//! (*seals*) one batch at a time. *Hot path.*
 //!
 //! Invariants
 //! - An idle stream owns two keys and no buffer.
@@ -43,7 +43,7 @@ pub enum Opened<'a> {
     Data(&'a mut [u8]),
     /// The peer updated its keys.
     Keys,
-    /// Nothing for the next stage.
+    /// A record without application data, such as an ignored alert.
     Nothing,
 }
 
@@ -309,6 +309,7 @@ impl Stream {
         }
         let (seq, secrets) = self.keys.update_tx_secret().map_err(|_| KeysExhausted)?;
         let sealer = Sealer::new(ProtocolVersion::TLSv1_3, seq, &secrets).ok_or(KeysExhausted)?;
+        // The message type, a three-byte length of 1, and 0 for "no update requested".
         self.sealer
             .seal(Content::Handshake, &[KEY_UPDATE, 0, 0, 1, 0], into);
         self.sealer = sealer;

@@ -1,8 +1,8 @@
 //! Verification of peer certificates, for both sides of a handshake.
 //!
 //! webpki verifies a chain up to an authority. As in Go, a certificate that is itself a trusted
-//! authority needs no chain: `openssl req -x509` creates a certificate that is both leaf and
-//! authority, which webpki rejects.
+//! authority needs no chain. This module handles that case, because webpki rejects a certificate
+//! that is both leaf and authority, such as `openssl req -x509` creates.
 //!
 //! Invariant: such a certificate must still be currently valid, be intended for its role, and name
 //! the server. The handshake still proves possession of its key.
@@ -59,7 +59,7 @@ impl Authorities {
         }
     }
 
-    /// Leaves out the certificates that cannot be read.
+    /// Builds the set from `certificates`, skipping those that cannot be parsed.
     pub fn of_readable(certificates: Vec<CertificateDer<'static>>) -> Authorities {
         let mut authorities = Authorities::none();
         for certificate in certificates {
@@ -229,7 +229,8 @@ fn is_listed(leaf: &CertificateDer<'_>, listed: &[CertificateDer<'static>]) -> b
     listed.iter().any(|one| **one == **leaf)
 }
 
-/// Checks a certificate that is among the authorities, apart from its names.
+/// Checks the validity period and key usage of a leaf that is itself a trusted authority. The
+/// caller checks its names.
 fn check_listed<'a>(
     leaf: &'a CertificateDer<'a>,
     time: UnixTime,

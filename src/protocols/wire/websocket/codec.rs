@@ -5,7 +5,8 @@
 //! nothing before the first compressed message.
 //!
 //! Deflating one byte costs as much as delivering a small message, and each subscriber needs its
-//! own compressed copy. The codec therefore has a budget for each turn of the shard.
+//! own compressed copy. The codec therefore has a budget for each turn (one pass of the shard's
+//! event loop).
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 use trunkline_base::budget::{Budget, price};
@@ -73,6 +74,7 @@ impl Codec {
 
     /// Appends the compressed `slices` to `into`.
     pub fn deflate<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>, into: &mut Vec<u8>) {
+        // `false` selects raw deflate, without a zlib header.
         let deflater = self
             .deflater
             .get_or_insert_with(|| Compress::new(Compression::fast(), false));
@@ -99,11 +101,11 @@ impl Codec {
         }
     }
 
-    /// Inflates the next `part` of a message, and passes the output to `take` in chunks.
+    /// Inflates the next `part` of a message, and passes the output to `on_output` in chunks.
     ///
     /// # Errors
-    /// If the message is corrupt, or inflates to more than `max` bytes. Some chunks may already
-    /// have been passed.
+    /// If the message is corrupt, or inflates to more than `inflated_max` bytes. Some chunks may
+    /// already have been passed.
     pub fn inflate_part(
         &mut self,
         message: &mut Inflation,
@@ -151,7 +153,8 @@ impl Codec {
         inflated
     }
 
-    /// Inflates a whole message at once. Only for clients: it can take too long for a shard.
+    /// Inflates a whole message at once. Only for client programs. A shard must not call it,
+    /// because it can take too long.
     ///
     /// # Errors
     /// As for [`Codec::inflate_part`].

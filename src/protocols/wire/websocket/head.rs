@@ -105,6 +105,7 @@ impl PartialHead {
         if self.len < 2 {
             return 2;
         }
+        // A length of 126 or 127 means that the real length follows in 2 or 8 bytes.
         let length = match self.bytes[1] & !MASKED {
             126 => 2,
             127 => 8,
@@ -175,7 +176,7 @@ impl Head {
         }
     }
 
-    /// Appends the head to `into`.
+    /// Appends the header to `out`.
     pub fn write(&self, into: &mut Vec<u8>) {
         let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
         into.push(

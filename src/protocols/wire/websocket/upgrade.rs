@@ -20,7 +20,7 @@ pub const REQUEST_BYTES_MAX: usize = 64 * 1024;
 pub const HEADERS_MAX: usize = 1000;
 /// Requests up to this length are reparsed whenever more bytes arrive.
 const SHORT_BYTES_MAX: usize = 2048;
-/// RFC 6455.
+/// Appended to the client's key before it is hashed (RFC 6455).
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const COMPRESSION: &str = "permessage-deflate";
 
@@ -32,8 +32,8 @@ pub struct Introduction {
     pub cookies: CookieCredentials,
     /// The request has the path for leaf nodes.
     pub is_leaf: bool,
-    /// The leaf node requested compressed frames, so nats-server would not offer it S2. We do not
-    /// either, because S2 hides the frames from proxies that inspect them.
+    /// The leaf node requested compressed frames, so nats-server would not offer it S2. Trunkline
+    /// does not offer S2 either, because S2 hides the frames from proxies that inspect them.
     pub keeps_frames: bool,
     /// The request is for MQTT.
     pub is_mqtt: bool,
@@ -117,6 +117,7 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
     // Many MQTT clients use a different path, but all of them name the subprotocol.
     let names_mqtt = headers.lists("Sec-WebSocket-Protocol", "mqtt");
     let is_mqtt = policy.takes_mqtt && !is_leaf && (names_mqtt || path.ends_with("/mqtt"));
+    // The path check rejects the leaf node and MQTT paths, so skip it where they are enabled.
     check(
         is_get,
         if is_leaf || is_mqtt { "" } else { &path },
@@ -138,7 +139,8 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
     };
     let asks_for_deflate = policy.options.compression && extensions.any(is_compression);
     let agreement = NegotiatedOptions {
-        // Deflate is too slow for the shard that has all links.
+        // Never compress for a leaf node: one shard may serve all links, and deflate is too slow
+        // for that.
         compresses: asks_for_deflate && !is_leaf,
         without_masks: headers
             .first("Nats-No-Masking")

@@ -84,6 +84,7 @@ pub fn parse_as<'a>(bytes: &'a [u8], limits: &RouteLimits, is_leaf: bool) -> Par
     let mut words = Words(without_last_blanks(
         text.strip_suffix(b"\r").unwrap_or(text),
     ));
+    // The boolean is `has_header_len` for messages, and `is_subscribe` for interest.
     let op = match &words.verb() {
         b"RMSG\0\0\0\0" if !is_leaf => return message(bytes, line, words, b"", false, limits),
         b"LMSG\0\0\0\0" if is_leaf => return message(bytes, line, words, b"", false, limits),
@@ -177,6 +178,8 @@ fn message<'a>(
     // The offset of the tail, assuming that CRLF directly follows the size.
     let tail_at = line.len().saturating_sub(written_len + 2);
     let mut usual = &line[tail_at..];
+    // In a canonical message, the tail (the bytes after the subject) has single spaces and CRLF,
+    // and can be forwarded verbatim.
     let is_usual = groups.is_empty()
         && origin.is_empty()
         && header_len.is_some() == has_header_len

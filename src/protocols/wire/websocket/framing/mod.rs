@@ -8,7 +8,7 @@
 //! - Compressed bytes are inflated and charged incrementally, in small parts.
 //! - A batch is deflated only while the codec has budget. Otherwise it is sent uncompressed, which
 //!   RFC 7692 allows per message.
-//! - A client can make the stage retain at most one inflater, one control frame payload and one
+//! - A client can make `Framing` retain at most one inflater, one control frame payload and one
 //!   pong. Only the latest ping is answered.
 //! - No frame is sent after the close frame.
 
@@ -278,6 +278,7 @@ impl Framing {
             return End::Closed;
         };
         let code = u16::from_be_bytes(*code);
+        // The status codes that a peer may send (RFC 6455 §7.4).
         if !matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999) {
             return End::Broken(format!("invalid close status code {code}"));
         }
@@ -362,6 +363,8 @@ impl Framing {
         let mut whole = Vec::new();
         if !self.deflates(codec) {
             slices.for_each(|slice| whole.extend_from_slice(slice));
+            // Without compression, a batch is here either to be masked or to be split for a
+            // browser.
             let frame_max = self
                 .masks
                 .as_ref()
