@@ -76,8 +76,8 @@ impl Accounts {
             .collect()
     }
 
-    /// Builds the next version by applying `changes`. A removed account remains as an empty
-    /// placeholder ([`model::Account::is_former`]).
+    /// Builds the next version by applying `changes`, as returned by `find_changes`. A removed
+    /// account remains as an empty placeholder ([`model::Account::is_removed`]).
     ///
     /// # Errors
     /// If a changed account is invalid, or no longer exports something that another account
@@ -207,8 +207,8 @@ impl Accounts {
         for import in &account.imports {
             let added = add(import);
             match account.token {
-                // The account loader has already validated the import. A bug there must not break
-                // other accounts.
+                // The account comes from a JWT, so the account loader has already validated the
+                // import. A bug in the loader must not break other accounts.
                 Some(_) => debug_assert!(added.is_ok(), "{added:?}"),
                 None => added?,
             }

@@ -9,7 +9,7 @@ use trunkline_base::ids::AccountId;
 pub struct Change {
     pub account: AccountId,
     pub has_joined: bool,
-    /// The peer is a leaf node, which does not count as a client.
+    /// Whether the peer is a leaf node, which does not count as a client.
     pub is_leaf: bool,
     /// Whether anyone subscribes to the events that report the number of clients.
     pub is_wanted: bool,

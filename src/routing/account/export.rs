@@ -40,6 +40,8 @@ struct Offer {
     subject: String,
     /// `None` means all accounts.
     accounts: Option<Vec<AccountId>>,
+    /// The 1-based position of the token that must equal the importing account's name, or 0 for
+    /// none.
     account_token_position: usize,
 }
 
@@ -171,8 +173,8 @@ impl Offer {
 
     fn is_for(&self, subject: &str, importer: AccountId, name: &str) -> bool {
         if let Some(before) = self.account_token_position.checked_sub(1) {
-            // An import that repeats the export's subject has a wildcard in place of the account
-            // name.
+            // Reject an import that just repeats the export's subject, because it has a wildcard in
+            // place of the account name.
             let token = tokens(subject.as_bytes()).nth(before);
             return subject != self.subject && token == Some(name.as_bytes());
         }
@@ -191,7 +193,7 @@ fn offered(
     offer.is_for(subject, importer, name).then_some(index)
 }
 
-/// Finds the offer with exactly this subject, or else the first offer that covers it.
+/// Finds the rule with exactly this subject, or else the first rule that covers it.
 fn nearest<'a>(
     offers: impl Iterator<Item = &'a Offer> + Clone,
     subject: &str,

@@ -2,9 +2,9 @@
 //!
 //! nats-server serves the JetStream requests of all accounts in the system account. In a cluster,
 //! each account with JetStream therefore imports the API from there, and its requests identify the
-//! requesting client. This applies to a server that stores no streams itself, including a leaf node
-//! that uses its hub's JetStream. A server that stores streams handles requests in their own
-//! accounts.
+//! requesting client. Trunkline adds this import only on a server that stores no streams itself,
+//! including a leaf node that uses its hub's JetStream. A server that stores streams handles
+//! requests in their own accounts.
 
 use super::export::{ExportId, Exports, ServiceExport};
 use super::service::{ServiceImport, ServiceImports};
@@ -29,7 +29,8 @@ pub(super) fn export(exports: &mut Exports) {
 
 impl Account {
     /// Whether this account uses another account's JetStream. As in nats-server, that is the case
-    /// if it imports `$JS.API.INFO`. Requests that it does not import have no responder.
+    /// if it imports `$JS.API_SUBJECT.INFO`. API requests that the account does not import then
+    /// have no responder.
     pub fn imports_jetstream(&self) -> bool {
         let mut imports = self.services.iter();
         imports.any(|import| matches(import.here(), ACCOUNT_INFO))
@@ -43,7 +44,7 @@ impl Accounts {
     }
 
     /// The import that forwards an account's JetStream requests to other servers, if it needs one
-    /// in addition to its `own` imports.
+    /// in addition to its `explicit` imports.
     pub(super) fn import_of_jetstream(
         &self,
         id: AccountId,

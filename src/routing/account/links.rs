@@ -25,16 +25,19 @@ impl Importers {
     }
 }
 
-/// Updates `importers` for the `changed` accounts. `before` and `now` contain all accounts.
+/// Updates `importers` for the `changed` accounts. `old_accounts` and `new_accounts` contain all
+/// accounts.
 pub(super) fn relink(
     importers: &mut Pages<Importers>,
     before: &Pages<Account>,
     now: &Pages<Account>,
     changed: &BTreeSet<AccountId>,
 ) {
-    // Grouped by exporter, so that each list changes only once.
+    // The changed accounts' current imports, grouped by exporter so that each list changes only
+    // once.
     let mut links: BTreeMap<AccountId, Importers> = BTreeMap::new();
     for importer in changed {
+        // Include the former exporters, so that stale entries are removed from their lists.
         for exporter in before.get(importer.index()).into_iter().flat_map(exporters) {
             links.entry(exporter).or_default();
         }

@@ -139,8 +139,8 @@ impl Accounts {
     }
 
     /// Called when a shard switches to the `next` version. Shards that are still on this version
-    /// may receive subscriptions for the new accounts, and need their names to propagate them on
-    /// links.
+    /// may receive subscriptions for the new accounts, and need their names to propagate them to
+    /// other servers.
     pub fn prepare_successor(&self, next: &Accounts) {
         if next.succeeds(self) {
             self.coming.get_or_init(|| {
@@ -174,7 +174,8 @@ impl Accounts {
         })
     }
 
-    /// Looks up a service export. Returns `None` if the account's exports have changed since.
+    /// Looks up a service export. Returns `None` if the account's exports have changed since `id`
+    /// was created.
     pub fn export(&self, id: ExportId) -> Option<&ServiceExport> {
         self.get(id.account)?.exports.service(id)
     }

@@ -35,6 +35,7 @@ impl<T> Pages<T> {
     where
         T: Clone,
     {
+        // Return early for a missing element, so that its page is not copied.
         self.get(index)?;
         let page = Arc::make_mut(self.0.get_mut(index / PAGE)?);
         page[index % PAGE].as_mut().map(Arc::make_mut)

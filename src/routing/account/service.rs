@@ -40,7 +40,7 @@ pub struct ServiceImport {
 #[derive(Debug)]
 enum Names {
     Same,
-    /// The exporting account has a single subject.
+    /// Every match maps to the exporting account's one literal subject.
     Literal,
     Changed(Transform),
 }
@@ -111,8 +111,9 @@ impl ServiceImport {
         } else if here == import.subject {
             Names::Same
         } else {
-            // As in nats-server: the reverse of a strict transform. So only the importer's subject
-            // may have the wildcards in another order.
+            // As in nats-server, compile a strict transform from the exporter's subject to the
+            // importer's, and reverse it. Only the importer's subject may therefore reorder the
+            // wildcards.
             let to_here = Transform::compile_strict(&there, &numbered(here))?;
             Names::Changed(reversed(&to_here, here)?)
         };
@@ -127,8 +128,8 @@ impl ServiceImport {
         })
     }
 
-    /// Creates an import shared by all accounts. `there` has a wildcard for the importing account's
-    /// name.
+    /// Creates an import shared by all accounts. `exporter_pattern` has a wildcard for the
+    /// importing account's name.
     pub(super) fn of_all(here: &str, there: &str, share: bool, export: ExportId) -> ServiceImport {
         ServiceImport {
             from: export.account,

@@ -93,7 +93,7 @@ impl StreamImport {
         }
     }
 
-    /// Whether both accounts have the same subjects.
+    /// Whether messages keep their subject when they cross into the importing account.
     pub fn keeps_subjects(&self) -> bool {
         matches!(self.names, Names::Same)
     }

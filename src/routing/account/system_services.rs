@@ -28,7 +28,7 @@ pub(super) struct Service {
     /// The subject in the system account, with a wildcard for the requesting account's name.
     exported: &'static str,
     responses: ResponseKind,
-    /// The position of the wildcard. 0 if the export does not check the name.
+    /// The 1-based token position of the wildcard. 0 if the export does not check the name.
     account_token_position: usize,
     /// The subjects in the importing accounts. Empty if the operator must configure the import.
     local: &'static [&'static str],
@@ -188,8 +188,9 @@ impl Accounts {
         }
     }
 
-    /// Lists the services that an account may use without configuration, as the subject in the
-    /// system account, the subject in the account, and whether the client's identity is shared.
+    /// Lists the services that an account may use without configuration, for `/accountz`. Each
+    /// entry has the subject in the system account, the subject in the account, and whether the
+    /// client's identity is shared.
     pub fn system_services_of(&self, account: AccountId) -> Vec<(String, &'static str, bool)> {
         let Some(asking) = self.get(account) else {
             return Vec::new();

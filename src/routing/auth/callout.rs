@@ -1,5 +1,5 @@
-//! Auth callout (ADR-26) with a service named in the configuration. `tokens` implements the
-//! equivalent for operator mode.
+//! Auth callout (ADR-26): logins are delegated to a service that is named in the configuration.
+//! `tokens` implements the equivalent for operator mode.
 //!
 //! Invariant: only the server can publish a callout request. Clients in the service's account
 //! cannot.
@@ -26,7 +26,7 @@ pub(super) const CALLOUT_CHANGED: Refusal =
 pub struct Delegation {
     /// The account in which the service listens.
     pub account: AccountId,
-    /// The configured issuer; in operator mode, the public nkey of that account.
+    /// The configured issuer; in operator mode, the public nkey of `account`.
     pub issuer: String,
     /// The public xkey of the service, if requests are encrypted.
     pub xkey: Option<String>,
@@ -34,7 +34,7 @@ pub struct Delegation {
     pub shown: Option<Arc<TokenUser>>,
     /// The configured user that is assumed for a client without credentials.
     pub default_user: Option<Credentials>,
-    /// In operator mode, the default sentinel's token, if the client presented none.
+    /// In operator mode, the JWT of the `default_sentinel` user, if the client presented no JWT.
     pub sentinel: Option<Secret>,
     pub(super) is_proxied: bool,
 }
@@ -130,7 +130,8 @@ impl CalloutRules {
         }
     }
 
-    /// Denies publishing callout requests to a configured user in the service's account.
+    /// If `identity` is in the service's account, adds a permission rule that stops it from
+    /// publishing callout requests.
     pub(super) fn guard(&self, mut identity: Identity) -> Identity {
         if identity.account == self.callout.account {
             let written = identity.permissions.map(|own| own.written().clone());

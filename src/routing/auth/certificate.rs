@@ -19,7 +19,8 @@ use trunkline_protocols::wire::tls::peer::{KNOWN_ATTRIBUTES, escaped};
 /// The names in a client's leaf certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateNames {
-    /// From the subject's alternative names, like the next two fields.
+    /// The e-mail addresses among the subject alternative names. The next two fields come from
+    /// there too.
     pub emails: Vec<String>,
     pub dns_names: Vec<String>,
     pub uris: Vec<String>,
@@ -30,7 +31,8 @@ pub struct CertificateNames {
 const COMMON_NAME: &str = "2.5.4.3";
 const SERIAL_NUMBER: &str = "2.5.4.5";
 
-/// The attributes of a subject, in the reverse of the order in which Go formats them.
+/// The attributes of a subject as OID and short name, in the reverse of the order in which Go
+/// formats them.
 type Order = [(&'static str, &'static str); 9];
 
 /// The order used by older Go releases, and thus by nats-server before 2.15. Configuration files
@@ -118,6 +120,7 @@ impl CertificateNames {
             return user;
         }
         let older = self.subject_text(&OLDER_ORDER);
+        // For the legacy order, log only the line that reports a match.
         let mut told = Vec::new();
         let user = self.find_printed(&older, &by_text, &mut |line| told.push(line));
         match (user, told.pop()) {
@@ -162,7 +165,7 @@ impl CertificateNames {
         for (oid, kind) in order.iter().rev() {
             let mut values = self.values(oid);
             if [COMMON_NAME, SERIAL_NUMBER].contains(oid) {
-                // A `pkix.Name` holds only one value for these attributes.
+                // A `pkix.Name` holds only one value for these attributes, so keep the last.
                 values.drain(..values.len().saturating_sub(1));
                 values.retain(|value| !value.is_empty());
             }

@@ -1,5 +1,5 @@
-//! Authentication and authorization checks that run on other threads. The session processes no
-//! input while one is pending.
+//! Authentication and authorization checks that run on other threads. A client's session processes
+//! no input while one is pending.
 
 use super::callout::Delegation;
 use super::directory::Refusal;
@@ -53,7 +53,8 @@ pub struct CalloutRequest {
     /// The request's description of the server and the client. Contains the client's secrets.
     pub about: serde_json::Value,
     pub timeout: Duration,
-    /// Can no longer be upgraded once the client has disconnected.
+    /// A handle to the waiting client. The `Weak` can no longer be upgraded once the client has
+    /// disconnected.
     pub claimant: Weak<Claimant>,
 }
 

@@ -38,7 +38,8 @@ pub struct Directory {
     pub(super) oidc: Option<Arc<OidcRules>>,
     /// The user assigned to clients without credentials (`no_auth_user`).
     anonymous: Option<Box<str>>,
-    /// Whether named users authenticate exclusively by client certificate.
+    /// Whether users with a name (as opposed to an nkey) authenticate exclusively by client
+    /// certificate.
     maps_certificates: bool,
     cert_mapped_types: CertMappedTypes,
     proxies: Vec<KeyPair>,
@@ -358,9 +359,9 @@ impl Directory {
         Some((&user.written, &user.identity))
     }
 
-    /// The identity that `user` would have after logging in. `user` is a name or an nkey, or a
-    /// token with OIDC and in operator mode. Checks no credentials, because it is only used to
-    /// explain permissions.
+    /// The identity that `user` would have after logging in. `user` is a name or an nkey. With OIDC
+    /// or in operator mode, it is a token instead. Checks no credentials, because it is only used
+    /// to explain permissions.
     ///
     /// # Errors
     /// If there is no such user, or an auth callout decides about it.
@@ -498,8 +499,8 @@ impl Directory {
     }
 
     /// Whether a client's first operation may be something other than `CONNECT`. Such a client is
-    /// authenticated as one without credentials. Only a named user can be the default for it, not
-    /// an nkey user.
+    /// authenticated as one without credentials. This requires a `no_auth_user` that has a name. An
+    /// nkey user does not qualify.
     pub fn allows_clients_without_connect(&self, connection_type: ConnectionType) -> bool {
         let LoginRules::Users { by_name, .. } = &self.rules else {
             return false;
@@ -538,8 +539,8 @@ impl Directory {
         }
         let identity = user.identity.clone();
         match &user.proof {
-            // Any user can be the default for clients without credentials, except one that is
-            // authenticated by its process.
+            // A user that is authenticated by its process must always match the peer. Any other
+            // user can be the default for clients without credentials.
             Proof::Process(rule) if rule.admits(claim.peer) => Verdict::Granted(identity),
             Proof::Process(_) => self.reject_unknown_user(claim),
             _ if is_anonymous => Verdict::Granted(identity),
@@ -558,8 +559,8 @@ impl Directory {
         }
     }
 
-    /// Whether this user is authenticated only by a certificate, which only other listeners
-    /// request. The default user for clients without credentials needs no proof.
+    /// Whether this user's only credential is a certificate, although this listener does not map
+    /// certificates to users. The default user for clients without credentials needs no proof.
     pub(super) fn lacks_certificate_for(&self, user: &User) -> bool {
         !self.maps_certificates
             && self.cert_mapped_types.is_only_credential_of(&user.written)

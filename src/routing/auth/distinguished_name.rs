@@ -30,7 +30,7 @@ impl Attribute {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DistinguishedName(Vec<RelativeName>);
 
-/// One or more attributes that together name an entry.
+/// One or more attributes, each a type and a value, that together name an entry.
 #[derive(Clone, Debug, Default)]
 struct RelativeName(Vec<(String, String)>);
 
@@ -67,6 +67,7 @@ impl DistinguishedName {
                 }
                 b'=' => {
                     kind = part.take()?;
+                    // A value that starts with `#` is hex-encoded BER, which is not supported.
                     if bytes.clone().next() == Some(b'#') {
                         return None;
                     }
@@ -98,7 +99,7 @@ impl DistinguishedName {
             let attributes: Option<Vec<_>> = attributes.iter().map(attribute).collect();
             attributes.map(RelativeName)
         };
-        // A certificate begins with the most general name.
+        // A certificate lists the most general name first, so reverse the order.
         let filled = subject.iter().filter(|attributes| !attributes.is_empty());
         let names: Option<Vec<_>> = filled.rev().map(name).collect();
         names.map(DistinguishedName)

@@ -29,7 +29,7 @@ pub struct Explanation {
     /// Where the rule is defined: `file:line`, or a token's claim.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub place: Option<String>,
-    /// The public nkey that signed that token.
+    /// The public nkey that signed the token in which the rule is defined.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     /// Exceptions to the verdict.
@@ -79,7 +79,8 @@ impl Operation {
     }
 }
 
-/// Explains an operation of a user in its `account`. `auth` has the configured users.
+/// Explains whether the user `identity`, who belongs to `account`, may perform `operation`. `auth`
+/// has the configured users.
 pub fn explain(
     identity: &Identity,
     account: &Account,
@@ -100,8 +101,8 @@ pub fn explain(
 }
 
 impl Explanation {
-    /// Sets the verdict, reason and notes. Returns the rule's key in
-    /// [`trunkline_configuration::model::Places`].
+    /// Sets the verdict, reason and notes. Returns the key under which the configuration records
+    /// the deciding rule's location, or `None` if no listed rule decides.
     fn decide(&mut self, permissions: &Permissions, operation: &Operation) -> Option<String> {
         let subject = operation.subject.as_bytes();
         let written = permissions.written();
@@ -175,7 +176,8 @@ impl Explanation {
         }
     }
 
-    /// Sets where `rule` is defined. `rule` is a key in [`trunkline_configuration::model::Places`].
+    /// Sets where `rule` is defined. `rule` is a key as returned by `evaluate`, such as
+    /// `publish.allow foo`.
     pub fn locate(&mut self, rule: &str, identity: &Identity, account: &Account, auth: &Auth) {
         let configured = match (&identity.name, auth) {
             (Some(Name::Token(user)), _)
@@ -223,11 +225,13 @@ impl Explanation {
                 .and_then(|user| user.permissions.as_ref()),
             _ => None,
         };
+        // The permissions come from the configuration file, which recorded the location of each
+        // rule.
         self.place = configured.and_then(|own| own.places.0.as_ref()?.get(rule).cloned());
     }
 }
 
-/// The first entry that `fits` on its own.
+/// The first entry that satisfies `predicate` when compiled into a pattern set of its own.
 fn first(entries: &[String], fits: impl Fn(&PatternSet) -> bool) -> Option<&String> {
     entries
         .iter()

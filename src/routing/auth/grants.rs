@@ -1,5 +1,6 @@
-//! Evaluates a user's grants: what they cover, and which subjects they block (docs/decisions/0044).
-//! Requests are authorized in the `shards` crate, which knows the JetStream API.
+//! Evaluates a user's grants (rights on specific streams and buckets): what they cover, and which
+//! subjects they block (docs/decisions/0044). Requests are authorized in the `shards` crate, which
+//! knows the JetStream API.
 //!
 //! Invariant: for a user with grants, no `publish` or `subscribe` entry gives access to a JetStream
 //! subject or to all inboxes.
@@ -36,7 +37,8 @@ impl Scope {
         for grant in grants.entries.iter().filter(applies) {
             scope.is_whole |= is_whole(grant);
             let subject = |pattern: &String| match AssetKind::of(stream) {
-                // A mirror stores its keys under its origin's name.
+                // A bucket that mirrors another stores its keys under the other bucket's name, so
+                // match any name.
                 (AssetKind::Bucket, _) if matches!(grant.right, Right::Read | Right::Consume) => {
                     format!("$KV.*.{pattern}")
                 }
@@ -72,7 +74,7 @@ impl Scope {
     }
 }
 
-/// Whether a grant applies to all subjects of its asset.
+/// Whether a grant applies to all subjects of its stream or bucket.
 pub fn is_whole(grant: &AssetGrant) -> bool {
     grant.only.is_empty() || grant.only.iter().any(|pattern| pattern == ">")
 }
@@ -169,8 +171,8 @@ pub fn stream_of_put(subject: &[u8]) -> Option<String> {
     words.next().map(|_| format!("{prefix}{name}"))
 }
 
-/// Finds a pattern in a write grant that matches `subject`. For a plain stream that is not
-/// sufficient, because only JetStream knows which stream captures the subject.
+/// Finds a pattern in a write grant that matches `subject`. For a plain stream, a match is not
+/// sufficient to allow the publish, because only JetStream knows which stream captures the subject.
 pub fn written_pattern(grants: &Grants, subject: &[u8]) -> Option<String> {
     let has_it = |pattern: &String| covers(pattern.as_bytes(), subject);
     if let Some(stream) = stream_of_put(subject) {
@@ -204,6 +206,8 @@ impl AckPrefix {
     pub fn of(subject: &[u8]) -> Option<(AckPrefix, &str, &str)> {
         let rest = subject.strip_prefix(b"$JS.ACK.")?;
         let dots = count_dots(rest);
+        // The old format has 7 tokens after `$JS.ACK.`. The new one has at least 9, of which the
+        // first two are the domain and the account hash.
         let skipped = match dots {
             6 => 0,
             8.. => 2,

@@ -21,7 +21,7 @@ pub enum Name {
     User(Arc<str>),
     /// A public user nkey.
     Nkey(Arc<str>),
-    /// In operator mode, or from an auth callout.
+    /// A user with a JWT: in operator mode, from an auth callout, or from OpenID Connect.
     Token(Arc<TokenUser>),
 }
 
@@ -31,7 +31,7 @@ pub struct TokenUser {
     /// The public nkey.
     pub key: Box<str>,
     pub name: Box<str>,
-    /// For a delegated user, the name that the client supplied.
+    /// For a user from an auth callout, the name that the client supplied.
     pub given_name: Box<str>,
     pub tags: Vec<String>,
     /// The name of the account. In operator mode, that is its public nkey.
@@ -40,11 +40,11 @@ pub struct TokenUser {
     pub signer: Option<Box<str>>,
     /// In seconds since the Unix epoch.
     pub issued_at: i64,
-    /// The user need not sign a nonce.
+    /// Whether the user need not sign a nonce.
     pub is_bearer: bool,
     /// Whether an auth callout service issued the token.
     pub is_delegated: bool,
-    /// Whether the token or its rule sets `allowed_connection_types`.
+    /// Whether the token or its OIDC rule sets `allowed_connection_types`.
     pub has_connection_types: bool,
     pub permission_source: PermissionSource,
     /// With `None`, only the account's and the server's limits apply.

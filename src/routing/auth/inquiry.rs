@@ -1,5 +1,6 @@
-//! Stream and consumer lookups needed to evaluate a user's grants. The server queries JetStream
-//! like any client, so the stream may be on any server. *Control path.*
+//! Stream and consumer lookups needed to evaluate a user's grants (rights on specific streams and
+//! buckets). The server queries JetStream like any client, so the stream may be on any server.
+//! *Control path.*
 
 use super::permissions::Permissions;
 use std::sync::Arc;
@@ -17,14 +18,14 @@ pub struct Inquiry {
     pub purpose: Purpose,
 }
 
-/// The reason for an inquiry, which decides whether a client waits for it, and for how long.
+/// The reason for a lookup, which decides whether a client waits for it, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Only refreshes the shard's cache.
     Renewal,
     /// A message with a reply subject is waiting. Its client can receive an error and retry.
     Request,
-    /// A message without a reply subject is waiting. It is lost if it is rejected.
+    /// A message without a reply subject is waiting. If the message is rejected, it is lost.
     Publish,
 }
 
@@ -55,11 +56,12 @@ pub enum Finding {
 pub struct InspectedStream {
     pub name: String,
     pub subjects: Vec<String>,
-    /// Whether it may hold messages with other subjects, from a mirror, sources or a transform.
+    /// Whether the stream may hold messages with subjects other than `subjects`, from a mirror,
+    /// sources or a transform.
     pub has_other_subjects: bool,
-    /// An ack removes its message.
+    /// Whether the stream is a work queue, in which an ack removes its message.
     pub is_work_queue: bool,
-    /// The user with grants that configured those other subjects.
+    /// The user with grants who configured the mirror, sources or transform, if any.
     pub owner: Option<String>,
 }
 

@@ -24,7 +24,7 @@ pub enum LoginFailure {
 /// The error texts of an account lookup. They are logged in nats-server's wording.
 pub mod account_errors {
     pub const EXPIRED: &str = "account expired";
-    /// The URL and the error follow.
+    /// A prefix, which is followed by the URL and the error.
     pub const NOT_FETCHED: &str = "could not fetch";
     pub const TIMED_OUT: &str = "fetching jwt timed out";
     pub const TOO_MANY: &str = "too many logins are waiting for account lookups";

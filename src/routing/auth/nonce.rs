@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use std::fmt;
 use trunkline_base::ids::ClientNumber;
 
-/// 15 characters of base64 carry 11 bytes.
+/// Number of digest bytes in a nonce. They take `NONCE_CHARS` characters in base64.
 const RAW_BYTES: usize = 11;
 const NONCE_CHARS: usize = 15;
 
@@ -27,7 +27,7 @@ impl Nonce {
     }
 }
 
-/// The secret key from which this process derives nonces. The supervisor generates it at startup.
+/// The secret key from which this process derives nonces. The main thread generates it at startup.
 #[derive(Clone, Copy)]
 pub struct NonceKey([u8; 32]);
 

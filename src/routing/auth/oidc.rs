@@ -1,8 +1,8 @@
 //! OpenID Connect logins: finds a token's issuer, and maps its claims to a user. Another thread
 //! verifies the signature, audience and validity period ([`TokenCheck`]).
 //!
-//! Invariant: an identity from this module is valid only after that check has passed, with the same
-//! provider.
+//! Invariant: an identity from this module is valid only after that check has passed for the
+//! provider that the identity was built for.
 
 use super::directory::{Claim, Refusal};
 use super::identity::{Identity, Name, PermissionSource, TokenUser};
@@ -93,7 +93,8 @@ impl OidcRules {
         if !claims["nbf"].is_null() && !claims["nbf"].is_number() {
             return Err(refused("its claim \"nbf\" is not a number"));
         }
-        // A logout token has the same issuer and audience (RFC 8725 §3.12).
+        // Reject logout tokens, which have the same issuer and audience as a login token (RFC 8725
+        // §3.12).
         if claims["events"].is_object() {
             return Err(refused("it is an event token, such as a logout token"));
         }
@@ -147,7 +148,7 @@ impl Presented<'_> {
 }
 
 /// The `CONNECT` fields that may hold a token. Strips the trailing newline of a token read from a
-/// file, and the scheme of one copied from a header.
+/// file, and the `Bearer` scheme of a token copied from an HTTP header.
 fn tokens_in(connect: &ConnectOptions) -> impl Iterator<Item = &[u8]> {
     let fields = [&connect.token, &connect.password, &connect.jwt].into_iter();
     fields.map(|field| {

@@ -78,7 +78,7 @@ impl Password {
     }
 }
 
-/// The cost is two digits of the hash: the logarithm of the number of rounds.
+/// Parses the cost of a bcrypt hash: two digits that give the logarithm of the number of rounds.
 fn cost(hash: &Secret) -> Option<u32> {
     let digits = hash.expose().get("$2a$".len().."$2a$10".len())?;
     let cost = digits.parse().ok()?;
@@ -111,7 +111,7 @@ impl PasswordCheck {
         self
     }
 
-    /// Sets the source to which the check is charged.
+    /// Sets the origin of the login (its address or local user), to which the check is charged.
     pub fn set_login_source(&mut self, source: Source) {
         self.source = Some(source);
     }
@@ -141,7 +141,7 @@ impl PasswordCheck {
             return true;
         }
         for cost in self.wasted() {
-            // Only the time matters.
+            // The result is discarded. Only the time that the hash takes matters.
             let _ = black_box(bcrypt::hash_with_salt(
                 self.given.expose_bytes(),
                 cost,
@@ -152,8 +152,8 @@ impl PasswordCheck {
     }
 
     /// The costs of the padding hashes for a failing check. Together with the real hash of cost
-    /// `c`, they add up to the work of one hash of the highest cost, because each doubles the
-    /// total.
+    /// `c`, they add up to the work of one hash of the highest cost, because each padding hash
+    /// doubles the work done so far.
     fn wasted(&self) -> Vec<u32> {
         match self.hash.as_ref().and_then(cost) {
             Some(cost) => (cost..self.cost_max).collect(),
@@ -170,8 +170,7 @@ impl PasswordCheck {
         all.map(|cost| 1 << cost).sum()
     }
 
-    /// Ties the check to a claimant. Once the returned claimant is dropped, the check can be
-    /// skipped.
+    /// Ties the check to a waiter. Once the returned handle is dropped, the check can be skipped.
     pub fn claim(&mut self) -> Arc<Claimant> {
         let claimant = Arc::new(Claimant);
         self.claimant = Arc::downgrade(&claimant);
@@ -190,6 +189,7 @@ fn with_canonical_salt(hash: &Secret) -> Secret {
     const LAST_OF_SALT: usize = "$2a$10$".len() + 21;
     let mut bytes = hash.expose().as_bytes().to_vec();
     if let Some(last) = bytes.get_mut(LAST_OF_SALT) {
+        // Keep the top two of the character's six bits, in bcrypt's base64 alphabet.
         *last = match *last {
             b'.' | b'/' | b'A'..=b'N' => b'.',
             b'O'..=b'Z' | b'a'..=b'd' => b'O',

@@ -23,9 +23,10 @@ struct Rules {
     deny: Arc<PatternSet>,
 }
 
-/// If `subject` is a `STREAM.FILL` request, returns the message get subject that the user must also
-/// be allowed. The request returns message hashes, and permissions written for nats-server do not
-/// account for it. With domains and imports, the API can have any prefix.
+/// If `subject` is a `STREAM.FILL` request, returns the corresponding `STREAM.MSG.GET` subject,
+/// which the user must also be allowed to publish to. `STREAM.FILL` returns message hashes, and
+/// permissions written for nats-server do not anticipate it. Only the suffix is matched, because
+/// with domains and imports the API can have any prefix.
 #[inline]
 pub(super) fn implied_read(subject: &[u8]) -> Option<Vec<u8>> {
     let (request, stream) = subject.split_at(memchr::memrchr(b'.', subject)?);
@@ -35,7 +36,7 @@ pub(super) fn implied_read(subject: &[u8]) -> Option<Vec<u8>> {
 
 impl Permissions {
     /// # Panics
-    /// If a subject is invalid. Whoever built the model has validated them.
+    /// If a subject is invalid. The configuration loader has already validated them.
     pub fn new(permissions: &model::Permissions) -> Permissions {
         Permissions::of(permissions.clone())
     }
@@ -50,7 +51,8 @@ impl Permissions {
         }
     }
 
-    /// Whether the user may publish to `subject`. Responses have a rule of their own.
+    /// Whether the user may publish to `subject`. Does not consider `allow_responses`, which is
+    /// checked separately.
     pub fn may_publish(&self, subject: &[u8]) -> bool {
         let is_listed = || (self.publish.allow.as_ref()).is_none_or(|it| it.matches(subject, b""));
         let is_allowed = match self.grants() {
@@ -67,7 +69,8 @@ impl Permissions {
         self.publish.deny.matches(subject, b"")
     }
 
-    /// Whether the user may publish to `subject`, or a grant names it.
+    /// Whether the user may publish to `subject`, or has a write grant (a right on a stream or
+    /// bucket) that matches it.
     pub fn may_write(&self, subject: &[u8]) -> bool {
         let is_granted = |grants| written_pattern(grants, subject).is_some();
         self.may_publish(subject)
@@ -102,8 +105,8 @@ impl Permissions {
     }
 
     /// Whether an MQTT device may subscribe. Its filters outlive the connection, and are not
-    /// rewritten with the user's name. With grants, it can therefore only use inboxes that already
-    /// start with that name.
+    /// rewritten with the user's name. A device with grants can therefore only use inboxes that
+    /// already contain the user's name.
     pub fn device_may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
         self.may_subscribe(pattern, queue)
             && !(self.grants().is_some() && pattern.starts_with(INBOX_PREFIX))
@@ -116,7 +119,7 @@ impl Permissions {
 
     /// Whether a wildcard or queue subscription overlaps a denied subject. As in nats-server, only
     /// a client that has made such a subscription is also denied stored messages with those
-    /// subjects. Other clients can read them through their inboxes.
+    /// subjects. Other clients can read such messages through their inboxes.
     pub fn overlaps_hidden(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let is_narrow = queue.is_empty() && Pattern::new(pattern).is_some_and(Pattern::is_literal);
         let overlaps = |entry: &String| {
@@ -171,6 +174,7 @@ impl Rules {
     }
 }
 
+/// Compiles permission entries. Each is a pattern, optionally followed by a queue group.
 pub(super) fn set(entries: &[String]) -> PatternSet {
     let mut set = PatternSet::with_capacity(entries.len());
     for entry in entries {

@@ -53,7 +53,8 @@ impl Directory {
         {
             return now.accounts_changed_since(before);
         }
-        // A new configured user may have the same name as an OIDC user.
+        // A new configured user may have the same name as an OIDC user in any account, so all
+        // clients must be checked.
         if before.oidc.is_some() {
             return None;
         }
@@ -156,6 +157,7 @@ impl Directory {
         };
         let [new, old] =
             [&renewed, identity].map(|it| it.permissions.as_ref().map(|it| it.written()));
+        // Keep the existing `Arc` if the permissions are unchanged.
         if new == old {
             renewed.permissions.clone_from(&identity.permissions);
         }
@@ -163,7 +165,7 @@ impl Directory {
     }
 }
 
-/// The user of the client, or the one that its `CONNECT` names.
+/// Returns the client's user name or, if it has none, the name or nkey in its `CONNECT`.
 fn claimed(identity: &Identity, claim: &Claim<'_>) -> Option<Name> {
     let connect = claim.connect;
     let said = || match (&*connect.nkey, &*connect.user) {

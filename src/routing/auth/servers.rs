@@ -1,4 +1,4 @@
-//! Authenticates other servers that join the cluster. *Runs off the shards, for each new link and
+//! Authenticates other servers that join the cluster. *Runs off the shards, for each new route and
 //! after a reload.*
 //!
 //! The rules follow nats-server (`auth.go`, `isRouterAuthorized`).
@@ -11,10 +11,10 @@ use trunkline_configuration::config::cluster::Login;
 use trunkline_configuration::model::Secret;
 use trunkline_protocols::wire::tls::peer::PeerCertificate;
 
-/// The credentials that another server presented in a link's handshake.
+/// The credentials that another server presented in a route's handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerCredentials {
-    /// `None` for an outbound link, on which the other server does not log in.
+    /// `None` for an outbound route, on which the other server does not log in.
     pub login: Option<Login>,
     pub certificate: Option<PeerCertificate>,
 }
@@ -83,7 +83,7 @@ fn names(certificate: &CertificateNames, user: &str) -> bool {
     certificate.find(by_text, by_subject, &mut drop).is_some()
 }
 
-/// Whether a name in a certificate matches `host`. Its first label may be `*` (RFC 6125).
+/// Whether a name in a certificate matches `host`. The name's first label may be `*` (RFC 6125).
 fn is_for(name: &str, host: &str) -> bool {
     match name.strip_prefix("*.") {
         Some(domain) => {

@@ -8,7 +8,7 @@ use trunkline_configuration::model::Secret;
 /// Verifies that `signature` is the nonce signed with `key`. Accepts URL-safe and standard base64.
 ///
 /// # Errors
-/// nats-server's text for the debug log.
+/// Returns nats-server's text for the debug log.
 pub(super) fn verify_user(
     key: &str,
     nonce: Option<&Nonce>,
@@ -29,7 +29,7 @@ pub(super) fn verify_user(
 /// Verifies that one of `keys` signed the nonce. Proxies use only URL-safe base64.
 ///
 /// # Errors
-/// nats-server's text for the debug log.
+/// Returns nats-server's text for the debug log.
 pub(super) fn verify_proxy(
     keys: &[KeyPair],
     nonce: Option<&Nonce>,

@@ -60,7 +60,7 @@ impl KnownAccount {
         known
     }
 
-    /// Builds the identity of a new user, who may have permissions of its `own`.
+    /// Builds the identity of a new user. `user_permissions` overrides the account's defaults.
     pub(super) fn identity(&self, user: TokenUser, own: Option<model::Permissions>) -> Identity {
         self.identity_like(user, own, None)
     }
@@ -104,7 +104,7 @@ impl KnownAccount {
 }
 
 impl TokenRules {
-    /// Keeps the accounts of `old`.
+    /// Creates the rules, and carries over the loaded accounts of `old`.
     pub(super) fn new(trust: &Arc<Trust>, old: Option<&TokenRules>) -> TokenRules {
         TokenRules {
             trust: Arc::clone(trust),
@@ -181,7 +181,8 @@ impl TokenRules {
     }
 
     /// Validates the user that a callout service returned for a client. The user's own account must
-    /// have signed it, so a service cannot place clients in accounts whose keys it does not hold.
+    /// have signed the user's token, so a service cannot place clients in accounts whose keys it
+    /// does not hold.
     pub(super) fn accept(
         &self,
         grant: &Grant,
@@ -261,6 +262,7 @@ impl TokenRules {
             }
             Some(account) => return Ok(account),
         };
+        // Only an external resolver can fetch a valid token for the account.
         let key = (self.trust.resolver != Resolver::Memory).then(|| key.to_owned());
         Err(Refusal::NoAccount {
             key,
@@ -367,8 +369,8 @@ fn with_grants(
         return Ok(own);
     };
     let own = own.unwrap_or_default();
-    // The holder of a scoped key writes the tags, and must not grant more than the key's role
-    // allows.
+    // The holder of a scoped signing key chooses the user's tags. The grants in those tags must not
+    // give more than the key's role allows.
     let has_api = |entry: &String| covers(entry.as_bytes(), b"$JS.API.>");
     let allows_api = (own.publish.allow.as_ref()).is_none_or(|all| all.iter().any(has_api));
     if matches!(source, PermissionSource::Role(_)) && !allows_api {
@@ -512,7 +514,7 @@ fn seconds(since_epoch: Duration) -> i64 {
     i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// `None` for unlimited.
+/// Converts a limit from a token's claims. -1 means unlimited, and yields `None`.
 fn limit(claimed: i64) -> Option<usize> {
     (claimed != -1).then(|| usize::try_from(claimed).unwrap_or(0))
 }

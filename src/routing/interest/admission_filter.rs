@@ -1,10 +1,10 @@
 //! An approximate set of recently looked-up subjects, which decides what enters the cache. *Off the
 //! hot path*: consulted on a cache miss.
 //!
-//! One half of a subject's tag selects a slot, and the other half is stored there. A tag collision
-//! only wastes one cache entry.
+//! A subject's tag is 32 bits of its hash. The tag's low bits select a slot, and its high half is
+//! stored there as a fingerprint. A tag collision only wastes one cache entry.
 //!
-//! Gain: without it, messages whose subjects never repeat take 27 % more CPU time.
+//! Gain: without this filter, messages whose subjects never repeat take 27 % more CPU time.
 
 use super::cache::Tag;
 use trunkline_base::limits::CACHED_SUBJECTS_MAX;
@@ -25,14 +25,16 @@ impl AdmissionFilter {
         if self.marks.is_empty() {
             self.marks = vec![0; MARKS].into();
         }
+        // 0 marks an empty slot.
         let mark = ((tag.0 >> 16) as u16).max(1);
         let place = &mut self.marks[tag.0 as usize % MARKS];
         if *place == mark {
             *place = 0;
             return true;
         }
-        // Two subjects that share a slot may alternate. Replacing the mark at random ensures that
-        // each eventually finds its own mark there.
+        // Two subjects that share a slot may alternate, and would then always overwrite each other.
+        // Replacing the fingerprint only half of the time, at random, ensures that each eventually
+        // finds its own fingerprint there.
         self.coin = self
             .coin
             .wrapping_mul(6_364_136_223_846_793_005)

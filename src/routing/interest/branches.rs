@@ -2,13 +2,13 @@
 //! [`Branch::covers`].* A branch is computed once per batch of messages.
 //!
 //! The subjects of a stream, or of a consumer's acks, differ only in tokens that no pattern
-//! mentions. A trie walk finds those tokens. Patterns stored by hash cannot be walked, so
-//! [`HashedDepths`] tracks how deep they reach.
+//! mentions. A walk of the pattern trie finds where those tokens start. Patterns stored by hash
+//! cannot be walked, so [`HashedDepths`] tracks how deep they reach.
 //!
-//! Gain: without it, `stream-many-subjects` takes 15 % more CPU time.
+//! Gain: without branches, the benchmark `stream-many-subjects` takes 15 % more CPU time.
 //!
 //! Invariant: a branch may be narrower than necessary, but never too wide. It is valid only until
-//! the interest changes, so it is never kept beyond one router call.
+//! the subscriptions change, so it is never kept beyond one router call.
 
 use super::Interest;
 use super::patterns::{Key, Text};
@@ -49,8 +49,9 @@ pub(super) struct Depth {
 #[derive(Debug)]
 pub(super) struct HashedDepths(Box<[[u16; 2]]>);
 
-/// Whether messages with this subject may be part of a publish batch. The server gives special
-/// treatment to other subjects that start with `$` or `_`, and no branch covers both kinds.
+/// Whether messages with this subject may be routed together in a publish batch. Subjects that
+/// start with `$` or `_` get special treatment from the server, so they are excluded, except for
+/// acks and key-value or object store subjects. No branch mixes batchable and excluded subjects.
 #[inline]
 pub fn is_for_publish_batch(subject: &[u8]) -> bool {
     match subject.first() {
@@ -98,6 +99,8 @@ impl HashedDepths {
             return;
         }
         let count = text.iter().filter(|byte| **byte == b'.').count() + 1;
+        // The pair is `[literal_tokens, ignored_from]`. Patterns that can only be in the trie are
+        // skipped.
         let depths = match key.text {
             Text::Literal { .. } => [count, 0],
             Text::Wildcard(_) if !key.layer.is_links() => return,
@@ -120,7 +123,8 @@ impl HashedDepths {
     }
 }
 
-/// Acks get their own cell, because the API's patterns start with the same token.
+/// Returns the index into `HashedDepths` for a subject or pattern. Acks get their own cell, because
+/// the JetStream API's patterns also start with `$JS`.
 fn cell_of(account: AccountId, text: &[u8], hasher: &Keyed) -> usize {
     let first = if text.starts_with(ACK) {
         ACK
@@ -132,9 +136,9 @@ fn cell_of(account: AccountId, text: &[u8], hasher: &Keyed) -> usize {
 }
 
 impl Interest {
-    /// Computes the branch of a subject that satisfies [`is_for_publish_batch`]. Returns `None` if
-    /// its last token may matter. Denied subjects are ignored, so the branch must not be used with
-    /// a filtered answer.
+    /// Computes the branch of a subject that satisfies [`is_batchable`]. Returns `None` if its last
+    /// token may matter. Denied subjects are ignored, so the branch must not be used with a lookup
+    /// result that filters recipients by permissions.
     pub fn branch<'s>(&mut self, scope: Scope, subject: &'s [u8]) -> Option<Branch<'s>> {
         let account = scope.account();
         let checked = Subject::new(subject)?;

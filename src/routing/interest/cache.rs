@@ -3,14 +3,14 @@
 //! An entry is one cache line. In the common case of one subscriber, lookup and delivery touch no
 //! other memory of the entry. Subjects without recipients are cached too.
 //!
-//! Gain: `mixed-traffic` takes 70 % more CPU time without the cache, and `mixed-sizes` 5 % more
-//! without the [`Memo`].
+//! Gain: the benchmark `mixed-traffic` takes 70 % more CPU time without the cache, and
+//! `mixed-sizes` 5 % more without the [`CacheHint`].
 //!
 //! Invariants
 //! - An entry is valid only while its [`Stamp`] is current. A change to a wildcard pattern does not
 //!   search for the affected entries.
-//! - The stamp includes the answer's scope, so a message never gets the answer for another account
-//!   or audience.
+//! - The stamp includes the answer's scope: its account and its audience (the kinds of recipient
+//!   that a message may reach). A message therefore never gets the answer for another scope.
 //! - The cache is limited in entries and in bytes, shared by all accounts. Entries are evicted with
 //!   the CLOCK algorithm.
 //! - One-off subjects, such as reply subjects, do not pollute the cache. Once it holds a few
@@ -33,7 +33,7 @@ use trunkline_base::limits::{
 };
 
 /// A hint: the cache index at which the previous answer was found. A stale hint costs one
-/// comparison. Each session and lane keeps one.
+/// comparison. Each session keeps one, and so does each lane (a queue from another shard).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memo(u32);
 
@@ -43,14 +43,14 @@ pub(super) struct Cache {
     entries: Vec<Entry>,
     /// The CLOCK hand: the index at which the next eviction scan resumes.
     hand: usize,
-    /// The number of entries that the hand still has to visit, times [`ROUND_STEPS`].
+    /// The number of entries that the hand still has to visit, times `CALLS_PER_SWEEP`.
     due: usize,
     /// Total memory of all entries, including their heap allocations.
     bytes: usize,
     pub(super) bytes_max: usize,
     admission_filter: AdmissionFilter,
-    /// The total number of subscriptions and groups in the cached answers. `widest` is the most
-    /// that any one answer has had.
+    /// The total number of subscriptions and groups in the cached answers. `max_recipients` is the
+    /// most that any one answer has had.
     named: usize,
     widest: usize,
     /// Every audience that has had a cached answer. [`Audience::ALL`] comes first.
@@ -131,6 +131,7 @@ impl Cache {
             },
         };
         let entry = &mut self.entries[key as usize];
+        // Write only if the flag changes.
         if !entry.answer.used {
             entry.answer.used = true;
         }
@@ -143,7 +144,7 @@ impl Cache {
         }
     }
 
-    /// The slow path for a memo that points to the same subject in another scope.
+    /// The slow path for a hint that points to the same subject in another scope.
     #[cold]
     #[inline(never)]
     fn look_up_elsewhere(&mut self, scope: Scope, subject: &[u8], epochs: &Epochs) -> CacheLookup {
@@ -174,7 +175,7 @@ impl Cache {
     #[inline]
     fn find(&self, scope: Scope, subject: &[u8], hash: u64) -> Option<u32> {
         let tag = Tag::new(scope, hash);
-        // A subject has another tag in every scope, so the scope need not be compared.
+        // A subject has a different tag in each scope, so the scope need not be compared.
         let is_it = |at: &Location| {
             at.tag == tag && same(self.entries[at.key as usize].answer.subject(), subject)
         };
@@ -186,7 +187,7 @@ impl Cache {
         &self.entries[memo.0 as usize].answer
     }
 
-    /// The answer at a possibly stale memo. Returns `None` if there is no longer an entry at that
+    /// The answer at a possibly stale hint. Returns `None` if there is no longer an entry at that
     /// index.
     pub(super) fn get(&self, memo: Memo) -> Option<&Answer> {
         Some(&self.entries.get(memo.0 as usize)?.answer)
@@ -295,7 +296,7 @@ impl Cache {
     }
 
     /// Evicts some entries that were not used since the hand last passed them. Called at regular
-    /// intervals. The hand visits all entries in [`ROUND_STEPS`] calls, or fewer if most of the
+    /// intervals. The hand visits all entries in `CALLS_PER_SWEEP` calls, or fewer if most of the
     /// capacity is unused.
     pub(super) fn age(&mut self) {
         self.due += self.entries.capacity();

@@ -6,7 +6,9 @@
 //!   its last, when a large count has doubled or halved, and whenever a queue group's member count
 //!   changes. That is all that other shards need to know.
 //! - A subscription that overlaps a stream import has *import subscriptions* in the exporting
-//!   accounts. They have the same connection and SID, and are removed with it.
+//!   accounts. They have the same connection and SID as the original subscription, and are removed
+//!   with it. Patterns are kept in separate *layers* per account: those of clients, of importers,
+//!   and of links to other servers.
 
 use super::cache::Cache;
 use super::epochs::Epochs;
@@ -144,7 +146,8 @@ impl Interest {
         if layer.is_links()
             && let Some(prefixed) = Prefixed::new(pattern)
         {
-            // A removal and an addition that were coalesced cancel out.
+            // Ignore an update in which a removal and an addition were coalesced, because they
+            // cancel out.
             if wants.is_first == (weight > 0) {
                 self.digest(peer, key, prefixed, weight > 0);
             }
@@ -324,7 +327,8 @@ impl Interest {
         }
     }
 
-    /// Adds a subscription's import subscriptions and its inbox alias.
+    /// Adds a subscription's import subscriptions and, for the inbox of a user with grants, an
+    /// alias under the inbox's unqualified name.
     pub(super) fn add_imported(
         &mut self,
         id: SubscriptionId,
@@ -452,7 +456,8 @@ impl Interest {
                 pattern: key.bytes(),
                 queue,
                 weight,
-                // Client subscriptions are added by `add`, not here.
+                // Only a link's pattern can be new here, because `add` announces new client
+                // subscriptions.
                 is_first: key.layer.is_links() && weight > 0,
             });
         }

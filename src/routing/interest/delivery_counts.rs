@@ -17,7 +17,7 @@ pub struct DeliveryCounts {
 /// Flag in the counter of a subscription that ends after `max` deliveries.
 const LIMITED: u64 = 1 << 63;
 /// Flag in the counter of a subscription to the inbox of a user with grants, and in that of its
-/// alias.
+/// alias (a second subscription, to the inbox's name without the user).
 const USER_INBOX: u64 = 1 << 62;
 
 impl DeliveryCounts {
@@ -92,7 +92,7 @@ impl DeliveryCounts {
         count & LIMITED != 0 && self.is_at_limit(id)
     }
 
-    /// Counts a delivery, and returns whether it was the last.
+    /// Counts a delivery, and returns whether the subscription has now reached its limit.
     #[inline]
     pub fn count(&mut self, id: SubscriptionId) -> bool {
         let count = &mut self.counts[id as usize];

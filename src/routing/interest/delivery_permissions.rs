@@ -1,5 +1,5 @@
-//! Checks which stored messages a client with grants may receive. *Hot path* of deliveries to such
-//! clients.
+//! Checks which stored messages a client with grants (rights on specific streams) may receive. *Hot
+//! path* of deliveries to such clients.
 //!
 //! A pull request is authorized when it is sent, and a push consumer when it is created. Both can
 //! outlive the grant, and a consumer's filter can change. So each delivery is also checked on the
@@ -11,10 +11,11 @@ use std::sync::Arc;
 use trunkline_base::ids::Slot;
 use trunkline_configuration::model::Right;
 
-/// Maximum number of consumers whose scope is cached per connection.
+/// Maximum number of consumers whose scope (the subjects that the client may read) is cached per
+/// connection.
 const REMEMBERED_MAX: usize = 8;
 
-/// Indexed by slot. Empty on a shard without clients that have grants.
+/// Indexed by connection slot. Empty on a shard without clients that have grants.
 #[derive(Debug, Default)]
 pub(super) struct DeliveryPermissions(Vec<Option<Box<GrantedStreams>>>);
 
@@ -67,6 +68,8 @@ impl DeliveryPermissions {
 }
 
 impl GrantedStreams {
+    /// Returns whether the grants cover the delivery, and caches the consumer's scope. A message
+    /// whose reply subject is not an ack subject is always allowed.
     #[cold]
     fn learn(&self, shown: &[u8], reply: &[u8]) -> bool {
         let (Some(grants), Some((stem, stream, _))) =

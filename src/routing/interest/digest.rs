@@ -1,12 +1,15 @@
-//! The interest of other shards' links, stored as hashes. *Off the hot path.*
+//! The subscriptions that other shards' links (connections to other servers) have received, stored
+//! as hashes. *Off the hot path.*
 //!
 //! Only the shard that owns a link needs the remote server's patterns. Other shards only need to
 //! know where to forward a message. A hash suffices for that, and takes a tenth of the memory.
 //!
-//! The digest holds the kinds of pattern that occur in millions: literals, and those of `prefixed`.
-//! Other patterns and queue groups are in every shard's trie (docs/decisions/0016).
+//! The digest holds the kinds of pattern that occur in millions: literals, and the prefix patterns
+//! of the `prefixed` module. Other patterns and queue groups are in every shard's trie
+//! (docs/decisions/0016).
 //!
-//! Gain: without it and `prefixed`, a remote inbox takes nine times the memory on eight shards.
+//! Gain: without the digest and `prefixed`, a remote inbox takes nine times the memory on eight
+//! shards.
 //!
 //! Invariants
 //! - Duplicate entries are kept, so removing one pattern never removes another with the same hash.
@@ -52,6 +55,7 @@ impl Hashes {
         let key = key_of(hash);
         let mut shards = ShardSet::EMPTY;
         self.0.find(hash, |entry| {
+            // Collect every match. Returning `false` keeps the search going.
             if entry >> SHARD_BITS == key >> SHARD_BITS {
                 shards.insert(ShardId((entry ^ key).to_le_bytes()[0]));
             }
@@ -61,7 +65,8 @@ impl Hashes {
     }
 }
 
-/// The key without its shard. The table keeps the upper half of the hash.
+/// Builds an entry's key from the lower half of the hash, leaving the shard bits zero. The table
+/// itself stores the upper half.
 #[expect(clippy::cast_possible_truncation, reason = "the lower half is wanted")]
 fn key_of(hash: u64) -> u32 {
     (hash as u32) << SHARD_BITS

@@ -1,4 +1,5 @@
-//! Epoch counters that invalidate cached answers when a wildcard pattern changes. *Hot path.*
+//! Epoch counters that invalidate cached answers (subject lookup results) when a wildcard pattern
+//! changes. *Hot path.*
 //!
 //! Every cached answer carries a [`Stamp`] from when it was computed. Adding or removing a pattern
 //! advances one counter: that of its first two literal tokens, that of its first token, or, if it
@@ -9,8 +10,8 @@
 //! but never a wrong answer. There is therefore no per-account cost.
 //!
 //! Counters advance in steps of 2^[`SCOPE_BITS`], which leaves the low bits of a stamp for the
-//! answer's scope. An answer for the same subject in another scope has a different stamp, so
-//! checking the scope is free.
+//! answer's scope (its account and the kinds of recipient that it includes). An answer for the same
+//! subject in another scope has a different stamp, so checking the scope is free.
 //!
 //! nats-server drops its whole cache on every change, so a server with constant subscription churn
 //! effectively has no cache.
@@ -118,7 +119,7 @@ impl Epochs {
         self.accounts.advance(account.index());
     }
 
-    /// Invalidates all answers. Each depends on one of the `first` counters.
+    /// Invalidates all answers. Each depends on one of the `first_tokens` counters.
     pub(super) fn invalidate_all(&mut self) {
         for counter in self.first.0.iter_mut() {
             *counter = counter.wrapping_add(STEP);

@@ -9,8 +9,10 @@
 //! | servers with plain subscriptions, behind local links | [`Fanout::links`] |
 //! | other accounts, through service imports | [`Fanout::hops`] |
 //!
-//! The head of a delivery is the same for every message with a given subject and subscription. The
-//! client dialect encodes it once, when the answer is built, and the answer stores it.
+//! The result is called an *answer*. A *link* is a connection to another server, and a *peer* is
+//! another shard. A delivery consists of a *head* (the start of its `MSG` line) and a *tail* (the
+//! rest). The head is the same for every message with a given subject and subscription. It is
+//! therefore encoded once, when the answer is built, and stored in the answer.
 
 use super::epochs::EpochIndices;
 use super::groups::GroupId;
@@ -47,8 +49,8 @@ pub(super) enum AnswerKind {
     /// No wildcard pattern matches the subject's last token literally
     /// ([`super::one_off_subjects`]).
     General,
-    /// Like `General`, and no wildcard pattern has a `*` in that position, so further tokens change
-    /// nothing.
+    /// Like `General`, and no wildcard pattern has a `*` in that position, so the answer also holds
+    /// for subjects with further tokens.
     OpenEnded,
     /// Any other set of patterns.
     Particular,
@@ -93,14 +95,15 @@ pub struct Fanout {
     /// Hops into other accounts. Few subjects have any.
     pub hops: Option<Arc<[Hop]>>,
     pub(super) heads: Vec<u8>,
-    /// Some targets have no head in `heads` ([`Fanout::head`]).
+    /// Whether some targets have no head in `heads` ([`Fanout::head`]).
     pub(super) lacks_heads: bool,
     /// An index of `groups` by name, used when there are many.
     pub(super) names: KeyTable,
     /// The cost of the local deliveries, excluding the message's tail ([`Fanout::local_cost`]).
     pub(super) price_of_heads: usize,
-    /// The number of plain subscriptions on the busiest other shard, if it is large.
-    /// `price_of_load` is the cost of their heads.
+    /// The number of plain subscriptions on the busiest other shard, or 0 if it is small.
+    /// `other_shards_cost` is the cost of their heads, plus that of choosing queue members on other
+    /// shards.
     pub(super) load: usize,
     pub(super) price_of_load: usize,
 }
@@ -135,7 +138,8 @@ pub struct GroupFanout {
     /// The member count behind each link on this shard. `linked` is their sum.
     pub links: Vec<(Slot, u32)>,
     pub linked: u32,
-    /// Per link, the members that are [far](super::FAR). No other count here includes them.
+    /// Per link, the members that are [far](super::FAR): on leaf nodes or in other clusters. No
+    /// other count here includes them.
     pub far: Vec<(Slot, u32)>,
     /// The links of other shards whose members are counted in `elsewhere`. `far_elsewhere` lists
     /// those with far members.
@@ -329,13 +333,13 @@ impl Fanout {
     }
 
     /// Records the number of plain subscriptions on the busiest other shard, and the cost of the
-    /// queue picks that go to other shards.
+    /// queue groups that have members on other shards.
     pub(super) fn set_load_elsewhere(&mut self, load: usize, subject: &[u8]) {
         self.load = load;
         self.price_of_load = load * (price::DELIVERY + subject.len() / price::COPIED);
         let is_elsewhere = |group: &&GroupFanout| !group.elsewhere.is_empty();
         let picks = self.groups.iter().filter(is_elsewhere).count();
-        // With few picks, the work is already bounded by the size of the messages.
+        // With few such groups, the work is already bounded by the size of the messages.
         if picks > FEW as usize {
             self.price_of_load += picks * price::PICK;
         }
@@ -388,7 +392,8 @@ impl Fanout {
 }
 
 impl GroupFanout {
-    /// The number of members on this shard and behind its links. They have the lowest indices.
+    /// The number of members on this shard and behind its links. In the range `0..weight` from
+    /// which a member is drawn, these members come first.
     #[inline]
     pub fn served_here(&self) -> u32 {
         self.here.saturating_add(self.linked)

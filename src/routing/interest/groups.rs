@@ -1,5 +1,5 @@
 //! Queue groups, by pattern. Most patterns have none, so groups are stored apart from the pattern's
-//! record.
+//! entry. A *weight* is a member count, and a *link* is a connection to another server.
 //!
 //! Joining, leaving and looking up a group by name take constant time. One client may have many
 //! thousands of groups or members, and the shard's other clients wait while its subscriptions are
@@ -220,6 +220,8 @@ pub(super) fn merge<K: Copy + Ord>(
 /// Combines entries for the same shard or link by summing their weights.
 pub(super) fn add_up<K: Copy + Ord>(weights: &mut Vec<(K, u32)>) {
     weights.sort_unstable_by_key(|(key, _)| *key);
+    // `dedup_by` passes the later entry first. Add its weight to the earlier entry before it is
+    // dropped.
     weights.dedup_by(|(key, weight), (first, sum)| {
         *sum = sum.saturating_add(if key == first { *weight } else { 0 });
         key == first

@@ -1,23 +1,24 @@
-//! Plain client subscriptions on other shards, stored only as hashes. *Consulted when an answer is
-//! built, and for each reply.*
+//! Plain client subscriptions on other shards, stored only as hashes. *Consulted when a subject is
+//! resolved, and for each reply.*
 //!
-//! A shard without a link never announces patterns to other servers. It only needs to know where to
-//! forward a message, and a hash suffices for that (docs/decisions/0030). This covers the kinds of
-//! pattern that occur in millions: literals, and inboxes such as `_INBOX.abc.*`.
+//! A shard without a link (a connection to another server) never announces patterns to other
+//! servers. It only needs to know where to forward a message, and a hash suffices for that
+//! (docs/decisions/0030). This covers the kinds of pattern that occur in millions: literals, and
+//! inboxes such as `_INBOX.abc.*`.
 //!
-//! Before it gets its first link, a shard *learns the names*: it stops storing hashes, and the
-//! other shards announce their patterns again. The repeated announcement has no effect on any other
-//! shard.
+//! Before it gets its first link, a shard switches to full pattern texts: it stops storing hashes,
+//! and the other shards announce their patterns again. The repeated announcement has no effect on
+//! any other shard.
 //!
-//! Gain: without it, an inbox takes five times the memory on eight shards.
+//! Gain: without hashing, an inbox takes five times the memory on eight shards.
 //!
 //! Invariants
 //! - A shard's interest in a pattern is recorded either here or in `patterns`, never in both.
 //! - A hash is stored for at most one shard. Further shards, and any shard with many subscriptions
 //!   to the pattern, go in `patterns`, where they share one entry.
-//! - An entry is removed only by the pattern that created it, because an announcement says whether
-//!   it is the first. Hash collisions therefore lose no messages. They only cause false positives,
-//!   as in `digest`.
+//! - An entry is removed only by the pattern that created it, because each announcement says
+//!   whether it is the shard's first for that pattern. Hash collisions therefore lose no messages.
+//!   They only cause false positives, as in `digest`.
 
 use super::digest::Hashes;
 use super::patterns::{Key, Text};
@@ -35,7 +36,7 @@ pub(super) struct HashedPatterns {
     /// Hashed by the tokens before the `*`.
     inboxes: Hashes,
     hasher: Keyed,
-    /// Whether the shard is learning the names.
+    /// Whether the shard is switching from hashes to full pattern texts.
     pub(super) is_ending: bool,
 }
 
@@ -55,7 +56,7 @@ impl Interest {
     }
 
     /// Announces pattern `id` again, if other shards may know it only by its hash. Returns the next
-    /// ID, if any.
+    /// pattern ID to pass, or `None` after the last.
     pub fn announce_again(
         &mut self,
         id: PatternId,

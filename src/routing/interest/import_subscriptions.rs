@@ -1,11 +1,12 @@
 //! The subscriptions that a stream import creates in the exporting account. *Off the hot path*:
-//! used when an answer is built.
+//! used when a subject is resolved to its recipients.
 //!
 //! nats-server calls them shadow subscriptions.
 //!
-//! A literal inbox of a user with grants has an import subscription without an import, called its
-//! *alias*: the subject as the client wrote it. A push consumer created by another user delivers
-//! there.
+//! This table also holds *aliases*. The server rewrites the inboxes of a user with grants to
+//! include the user's name. A literal inbox then gets an alias: an extra subscription to the
+//! subject as the client wrote it, with no import behind it. A push consumer created by another
+//! user delivers to that subject.
 //!
 //! Invariants
 //! - An import subscription is removed together with its parent, the subscription for which it was

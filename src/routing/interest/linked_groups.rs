@@ -1,8 +1,10 @@
-//! Tracks queue group members behind the links of other shards. *Off the hot path.*
+//! Tracks queue group members behind the links (connections to other servers) of other shards. *Off
+//! the hot path.*
 //!
-//! A message is sent on a link once, with the names of all groups that were picked behind it. The
-//! publisher's shard must therefore pick a shard whose link accepts the message, and not every link
-//! accepts every message. For queue groups, each shard thus knows the weight of every link.
+//! A message is sent on a link once, with the names of all queue groups whose chosen member is
+//! behind that link. The publisher's shard must therefore pick a shard whose link accepts the
+//! message, and not every link accepts every message. For queue groups, each shard thus knows the
+//! weight (member count) of every link.
 
 use super::{Interest, InterestUpdate, Layer, LinkLayer, OwnedSubscription};
 use trunkline_base::ids::{ShardId, Slot};
@@ -33,7 +35,8 @@ impl Interest {
     }
 
     /// Tells a migrated link's new shard that this group is no longer behind the old `link`. That
-    /// shard may have received the link before the last announcements about it.
+    /// is needed because the link may reach its new shard before the old shard's last announcements
+    /// about the link do.
     pub fn announce_moved_group(
         wish: &OwnedSubscription,
         link: Slot,
@@ -58,6 +61,7 @@ impl Interest {
         this_shard: ShardId,
         wants: &InterestUpdate<'_>,
     ) {
+        // In this kind of update, `weight` holds the number of the link's new shard.
         if wants.weight != u32::from(this_shard.0) {
             return;
         }

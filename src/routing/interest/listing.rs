@@ -30,7 +30,8 @@ pub struct Usage {
     pub removes: u64,
     /// Lookups that missed the cache.
     pub misses: u64,
-    /// The largest number of plain subscriptions and queue groups that a cached answer has had.
+    /// The largest number of plain subscriptions and queue groups that a cached answer (lookup
+    /// result) has had.
     pub widest: usize,
     /// The total number of plain subscriptions and queue groups in all cached answers.
     pub named: usize,
@@ -44,8 +45,8 @@ impl Interest {
         self.own.subscriptions.bound()
     }
 
-    /// The subscriptions in `range` with the slots of their connections, without import
-    /// subscriptions.
+    /// The subscriptions in `range` with the slots of their connections, excluding those that the
+    /// server created for stream imports.
     pub fn subscriptions_in(
         &self,
         range: Range<SubscriptionId>,

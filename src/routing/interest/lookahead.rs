@@ -1,12 +1,12 @@
-//! Prefetches the answers for upcoming messages. *Hot path.*
+//! Prefetches the cached answers (subject lookup results) for upcoming messages. *Hot path.*
 //!
 //! With a hundred thousand subjects, a lookup incurs several dependent cache misses, and the next
 //! lookup starts only after the delivery. Looking up several messages together, one step at a time,
 //! lets their misses overlap.
 //!
-//! The results are only hints. A wrong one costs a comparison.
+//! The results are only hints. A wrong hint costs a comparison.
 //!
-//! Gain: without it, `subjects-100k-each` takes 85 % more CPU time.
+//! Gain: without prefetching, the benchmark `subjects-100k-each` takes 85 % more CPU time.
 
 use super::cache::Tag;
 use super::{Interest, Memo, Recipients, Scope};
@@ -29,7 +29,7 @@ const AHEAD: usize = 16;
 const LOOKAHEAD_CACHED_MIN: usize = 4096;
 
 impl Lookahead {
-    /// Sets the memo of the next message.
+    /// Sets `hint` to the prefetched cache position for the next message, if there is one.
     #[inline]
     pub fn hint(&mut self, memo: &mut Memo) {
         if self.next < self.count {
@@ -78,6 +78,8 @@ impl Lookahead {
         for memo in &self.memos[..self.count] {
             if let Recipients::One { subscription, .. } = interest.cache.answer(*memo).recipients()
             {
+                // The result is unused. The read only pulls the delivery counter into the CPU
+                // cache.
                 std::hint::black_box(interest.delivery_counts.is_spent(*subscription));
             }
         }

@@ -1,7 +1,9 @@
 //! Resolves a subject to its recipients. *Hot path: [`Interest::answer`] on a cache hit.*
 //!
-//! Invariant: an answer is built from patterns, and contains exactly those subscriptions and import
-//! subscriptions of its account that are in the audience.
+//! The result is called an *answer*. It depends on the message's *scope*: its account and its
+//! *audience* (the kinds of recipient that it may reach). Invariant: an answer is built from
+//! patterns, and contains exactly those subscriptions and import subscriptions of its account that
+//! are in the audience.
 
 use super::cache::CacheLookup;
 use super::delivery_counts::DeliveryCounts;
@@ -41,8 +43,8 @@ pub(super) struct Scratch {
     pub(super) links: Vec<Slot>,
     pub(super) walk: Walk,
     pub(super) head: Vec<u8>,
-    /// A buffer for a subject that stands in for others ([`super::one_off_subjects`]).
-    /// `general_memo` is the last position of its answer.
+    /// A buffer for a subject such as `_INBOX.abc.*`, whose answer stands in for many subjects
+    /// ([`super::one_off_subjects`]). `wildcard_hint` is the last cache position of that answer.
     pub(super) general: Vec<u8>,
     pub(super) general_memo: Memo,
     /// Counts replies that missed the cache, for sampling.
@@ -195,6 +197,7 @@ impl Interest {
                 patterns.match_prefixed(layer, bytes, &mut scratch.patterns);
             }
         }
+        // No wildcard pattern matches a private subject.
         if bytes.starts_with(PRIVATE_PREFIX.as_bytes()) {
             scratch.patterns.retain(|id| !patterns[*id].is_wildcard());
         } else if is_copy(bytes) {
@@ -203,6 +206,7 @@ impl Interest {
                 .retain(|id| patterns[*id].text().starts_with(b"$"));
         }
         if let Some(route) = routed_replies.of(scope, bytes) {
+            // On a detour, the route's links are the only recipients.
             if route.is_detour {
                 scratch.patterns.clear();
                 shards = ShardSet::EMPTY;

@@ -5,7 +5,9 @@
 //! holds the subscribed patterns and the member count of each queue group. Shards relate to each
 //! other like the routed servers of a NATS cluster.
 //!
-//! The result of a lookup is called an *answer*: the recipients of one subject.
+//! The result of a lookup is called an *answer*: the recipients of one subject. A *link* is a
+//! connection to another server. A JetStream delivery is routed by the consumer's delivery subject,
+//! but *shows* the stored message's subject to the client.
 //!
 //! | file | contents |
 //! |---|---|
@@ -136,7 +138,7 @@ pub struct Interest {
     by_account: KeyMap<AccountId, usize>,
     /// The subject prefix of responses for this shard. Empty until one is expected.
     responses: Box<[u8]>,
-    /// The accounts in which the `responses` prefix has been announced to other shards.
+    /// The accounts in which `response_prefix` has been announced to other shards.
     responding: Vec<AccountId>,
     scratch: Scratch,
     hasher: Keyed,
@@ -173,8 +175,9 @@ impl Interest {
         }
     }
 
-    /// Makes a new shard store most patterns of other shards only as hashes. It then has no ledger,
-    /// and must not get a link before [`Interest::end_naming`].
+    /// Makes a new shard store most patterns of other shards only as hashes. It then cannot list
+    /// the server's interest (`server_interest`), and must not get a link before
+    /// [`Interest::end_naming`].
     pub fn use_hashed_patterns(&mut self) {
         self.hashed = Some(HashedPatterns::new(self.hasher.clone()));
     }
@@ -217,8 +220,8 @@ impl Interest {
     }
 
     /// Treats subjects that start with `prefix` as responses for this shard ([`Hop::Response`]).
-    /// This applies in every account, and is announced in `account`. `services` maps each response
-    /// to its request.
+    /// The prefix applies in every account, but is announced only in `account`. `services` maps
+    /// each response to its request.
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
         self.responding.push(account);
         self.responses = prefix.into();
@@ -257,7 +260,8 @@ impl Interest {
         self.own.delivery_permissions.set(slot, permissions);
     }
 
-    /// Whether the literal inboxes of a client with grants get aliases.
+    /// Whether the literal inboxes of a client with grants get aliases (extra subscriptions under
+    /// the subject that the client wrote).
     pub fn gives_aliases(&self, slot: Slot) -> bool {
         self.own.delivery_permissions.may_share_consumers(slot)
     }

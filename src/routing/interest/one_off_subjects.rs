@@ -1,24 +1,26 @@
-//! Answers for subjects that are used once. *Hot path of replies.*
+//! Answers (lookup results) for subjects that are used once. *Hot path of replies.*
 //!
 //! A client has one subscription for all replies to it, such as `_INBOX.abc.*`, and each reply has
-//! a subject of its own. To remember the answer for each would push useful answers out of the
-//! cache, and to make each is expensive. So the answer for the subject `_INBOX.abc.*` is
-//! remembered, and used for all subjects that differ in the last token only.
+//! a subject of its own. Caching the answer for each reply would evict useful answers, and building
+//! each one is expensive. So the answer for the subject `_INBOX.abc.*` is cached, and used for all
+//! subjects that differ in the last token only.
 //!
-//! As a token of a subject, `*` is a word that no literal token equals. So the answer for
-//! `_INBOX.abc.*` has the patterns that match whatever the last token is. It is complete for a
-//! subject if no pattern names that subject's last token:
+//! As a token of a subject, `*` equals no literal token of a pattern. So the answer for
+//! `_INBOX.abc.*` has exactly the patterns that match regardless of the last token. It is complete
+//! for a subject if no pattern names that subject's last token:
 //! - No literal pattern is equal to the subject. This is looked up each time.
-//! - No wildcard pattern has a literal token in that place ([`AnswerKind::General`]).
+//! - No wildcard pattern has a literal token in that position ([`AnswerKind::General`]).
 //!
-//! The subjects of a stream's acks differ in many tokens. The answer for `$JS.ACK.<stream>.*`
-//! serves them all, unless a wildcard pattern looks at these tokens ([`AnswerKind::OpenEnded`]).
+//! The subjects of a stream's acks differ in many tokens. The answer for
+//! `$JS.ACK_PREFIX.<stream>.*` serves them all, unless a wildcard pattern examines these tokens
+//! ([`AnswerKind::OpenEnded`]).
 //!
-//! The keys of a large bucket are served in that way too, for puts and for direct gets. They do
-//! come again, but an entry for each would be far from the processor's cache when it is needed.
+//! The keys of a large bucket are served in that way too, for puts and for direct gets. Keys do
+//! recur, but a cache entry per key would no longer be in the CPU cache when it is needed.
 //!
-//! Gain: a flood of replies takes 25 % more processor time without the shared answer, and 33 % more
-//! without the sampling. `kv-get --window 64` takes 12 % more without the bucket's answer.
+//! Gain: a flood of replies takes 25 % more CPU time without the shared answer, and 33 % more
+//! without sampling the replies that are offered to the cache. `kv-get --window 64` takes 12 % more
+//! without the bucket's answer.
 
 use super::cache::CacheLookup;
 use super::fanout::{AnswerKind, Recipients};
@@ -29,7 +31,7 @@ use trunkline_base::budget::price;
 use trunkline_base::subject::{INBOX_PREFIX, Subject};
 
 const ACK: &[u8] = b"$JS.ACK.";
-/// The name of a bucket or of its stream follows these, and then a key.
+/// Subject prefixes that are followed by the name of a bucket or of its stream, and then by a key.
 const BEFORE_KEYS: [&[u8]; 2] = [b"$KV.", b"$JS.API.DIRECT.GET."];
 
 /// Only one in this many replies is offered to the cache. A busy inbox is still cached soon.
@@ -62,7 +64,8 @@ impl Interest {
     /// large and the bucket's shared answer is as cheap to use as an entry.
     #[inline]
     pub(super) fn answer_for_key(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
-        // Some link patterns are not in the trie, so the walk cannot tell how deep they reach.
+        // Some patterns of other servers are not in the trie, so the walk cannot tell how deep they
+        // reach.
         if !subject.starts_with(b"$") || !self.cache.is_selective() || self.remote.has_patterns() {
             return false;
         }
@@ -97,7 +100,8 @@ impl Interest {
         }
     }
 
-    /// Whether a literal pattern, a permission or a service import may name the subject.
+    /// Whether a literal pattern, a permission or a service import may apply to this subject in
+    /// particular.
     #[inline]
     fn may_be_named(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         !self.own.hidden.is_empty()
@@ -127,7 +131,8 @@ impl Interest {
         if self.may_be_named(scope, subject, hash) {
             return None;
         }
-        // Some link patterns are not in the trie, so the walk cannot tell how deep they reach.
+        // Some patterns of other servers are not in the trie, so the walk cannot tell how deep they
+        // reach.
         let is_ack = subject.starts_with(ACK) && !self.remote.has_patterns();
         let dot = if is_ack {
             ACK.len() + subject[ACK.len()..].iter().position(|byte| *byte == b'.')?
@@ -163,7 +168,7 @@ impl Interest {
     }
 
     /// The cache position of the answer for `stem` followed by `*`, or `None` if it is not cached.
-    /// It is offered to the cache only if `may_be_new` is set.
+    /// An absent answer is built and offered to the cache only if `may_insert` is set.
     #[inline]
     pub(super) fn general_answer(
         &mut self,

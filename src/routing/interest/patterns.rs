@@ -1,5 +1,6 @@
 //! The patterns that have subscriptions on any shard. *Off the hot path*: used when a subscription
-//! is added or removed, and when an answer is built.
+//! is added or removed, and when a subject is resolved. Each pattern belongs to a *layer*: one
+//! account's clients, its importers, or one kind of link (connection to another server).
 //!
 //! Invariant: a pattern is stored exactly as long as it has a subscription.
 
@@ -247,6 +248,7 @@ impl Patterns {
         if as_prefixed(layer, pattern).is_some() {
             return (before, before);
         }
+        // Insert the pattern temporarily, with a dummy ID, to measure its effect.
         self.wildcards.insert(layer, pattern, 0);
         let after = self.wildcards.visits_max(layer);
         self.wildcards.remove(layer, pattern);

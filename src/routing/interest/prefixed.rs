@@ -12,7 +12,8 @@ use trunkline_base::subject::Pattern;
 /// use.
 const DEPTH_MAX: usize = 8;
 
-/// Counts a table's patterns that end in `>`. Index 0 is for those with one literal token.
+/// Counts a table's patterns that end in `>`, by their number of literal tokens. Index 0 is for
+/// those with one literal token.
 #[derive(Debug, Default)]
 pub(super) struct Depths([usize; DEPTH_MAX]);
 
@@ -65,7 +66,8 @@ impl<'a> Prefixed<'a> {
         text.strip_prefix(self.prefix) == Some(end)
     }
 
-    /// The number of dots in the prefix of a `>` pattern. 0 for other patterns.
+    /// The pattern's index in `Depths`: the number of dots in the prefix of a `>` pattern. 0 for
+    /// other patterns.
     fn dots(self) -> usize {
         match self.end {
             End::Rest => memchr::memchr_iter(b'.', self.prefix).count(),

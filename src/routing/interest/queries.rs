@@ -1,4 +1,4 @@
-//! Queries about a subject's recipients that do not deliver a message.
+//! Queries about a subject's recipients. None of them delivers a message.
 
 use super::{Hop, Interest, Memo, Recipients, Scope, SubscriptionId};
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
@@ -30,19 +30,20 @@ impl Interest {
         })
     }
 
-    /// The hops into other accounts for a subject. Returns `None` if the subject is invalid.
+    /// The hops into other accounts (through service imports) for a subject. Returns `None` if the
+    /// subject is invalid.
     pub fn hops(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Vec<Hop>> {
         let known = self.answer(scope, subject, memo)?;
         Some(known.answer.hops().map_or_else(Vec::new, <[Hop]>::to_vec))
     }
 
-    /// The other shards that get messages of a subject.
+    /// The other shards that get a subject's messages for their plain subscriptions.
     pub fn peers_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
         let known = self.answer(scope, subject, &mut Memo::default());
         known.map_or(ShardSet::EMPTY, |known| known.answer.shards())
     }
 
-    /// Like [`Self::peers_for`], but including the shards that only have members of queue groups.
+    /// Like `peer_shards_for`, but including the shards that only have members of queue groups.
     pub fn possible_peers_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
         let Some(known) = self.answer(scope, subject, &mut Memo::default()) else {
             return ShardSet::EMPTY;

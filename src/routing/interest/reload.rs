@@ -1,11 +1,12 @@
 //! Applies reloaded accounts to existing subscriptions. *Off the hot path.*
 //!
 //! Invariants
-//! - An import present in both configurations is not interrupted. New import subscriptions are
-//!   added before old ones are removed, so nothing is announced for a pattern that both have.
+//! - An import present in both configurations is not interrupted. New import subscriptions (the
+//!   copies of a subscription in the exporting accounts) are added before old ones are removed, so
+//!   nothing is announced for a pattern that both have.
 //! - A subscription has the import subscriptions of exactly one configuration: the old one until
-//!   [`Interest::renew`], and the new one afterwards.
-//! - Every cached answer that the new accounts could change is invalidated.
+//!   [`Interest::refresh_imports`], and the new one afterwards.
+//! - Every cached answer (lookup result) that the new accounts could change is invalidated.
 
 use super::{Interest, InterestUpdate, NewSubscription, SubscriptionId};
 use crate::account::Accounts;
@@ -16,8 +17,8 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Pattern;
 
 impl Interest {
-    /// Switches to new accounts. Returns those whose stream imports changed. The caller must call
-    /// [`Interest::renew`] for their subscriptions.
+    /// Switches to new accounts. Returns the accounts whose stream imports changed. The caller must
+    /// call [`Interest::refresh_imports`] for their subscriptions.
     pub fn reload(&mut self, accounts: &Arc<Accounts>) -> BTreeSet<AccountId> {
         let before = std::mem::replace(&mut self.own.accounts, Arc::clone(accounts));
         let changed = accounts.changed_since(&before);

@@ -1,12 +1,14 @@
-//! The interest of other servers, kept on the shard that owns the link to them. *Off the hot path.*
+//! The interest of other servers, kept on the shard that owns the link (connection) to them. *Off
+//! the hot path.*
 //!
-//! Their patterns are stored in the link layers. Other shards see such a pattern as this shard's
-//! interest: they forward one copy, and this shard sends it on to the links. They store most of
-//! these patterns only as hashes (`digest`). Queue groups are announced per link (`linked_groups`).
+//! Their patterns are stored in the link layers, apart from the patterns of clients. Other shards
+//! see such a pattern as this shard's interest: they forward one copy, and this shard sends it on
+//! to the links. Those shards store most of these patterns only as hashes (`digest`). Queue groups
+//! are announced per link (`linked_groups`).
 //!
 //! Invariants
 //! - A link is listed once per pattern or queue group, with the weight that it last announced. A
-//!   weight is only a count, and is never expanded into members.
+//!   weight is only a count of queue group members, and is never expanded into members.
 //! - The limits on queue groups and wildcards are the same as for clients.
 
 use super::digest::Digest;
@@ -31,13 +33,13 @@ pub const FAR: u32 = 1 << 31;
 /// The links with plain interest in each pattern.
 #[derive(Debug)]
 pub(super) struct Remote {
-    /// The nodes of linked lists, one list per pattern. A list has at most one node per link on
-    /// this shard.
+    /// The nodes of linked lists, each a link and the index of the next node. There is one list per
+    /// pattern. A list has at most one node per link on this shard.
     entries: Slab<(Slot, u32)>,
     /// The interest of other shards' links.
     pub(super) digest: Digest,
     pub(super) leaders: Leaders,
-    /// The pattern count of each link layer, including the digest. `patterns` is the total.
+    /// The pattern count of each link layer, including the digest. `pattern_count` is the total.
     of_layers: [usize; LinkLayer::ALL.len()],
     patterns: usize,
     /// Per layer, the shards whose last link of that layer has closed. They withdraw their patterns
@@ -68,8 +70,8 @@ struct Sweep {
     left: usize,
 }
 
-/// A sweep visits all patterns, so it is used only for a link that has at least `1 / SWEPT_PART` of
-/// them.
+/// A sweep visits all patterns, so it is used only for a link that has at least `1 / SWEEP_DIVISOR`
+/// of them.
 const SWEPT_PART: usize = 8;
 
 /// A pattern, with an optional queue group, to which another server subscribes.

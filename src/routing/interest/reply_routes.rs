@@ -1,8 +1,10 @@
-//! Reply subjects that are temporarily routed to a link that has not announced interest in them
-//! (`router::relay::reply_routes`). *Consulted when an answer is built.*
+//! Reply subjects that are temporarily routed to a link (a connection to another server) that has
+//! not announced interest in them (`router::relay::reply_routes`). *Consulted when a subject is
+//! resolved.*
 //!
-//! Invariant: a detour applies only to messages that may be sent to a gateway, so it does not apply
-//! to the copy that comes back.
+//! A *detour* is a route whose links are the only recipients. The message comes back from the other
+//! server to reach everyone else. Invariant: a detour applies only to messages that may be sent to
+//! a gateway, so it does not apply to the copy that comes back.
 
 use super::Interest;
 use super::space::{Audience, Scope};

@@ -1,8 +1,9 @@
 //! The *ledger*: the interest that this server announces to other servers. It is the sum of client
-//! subscriptions over all shards and both client layers. *Off the hot path.*
+//! subscriptions over all shards and both client layers (an account's own clients, and those that
+//! import its streams). *Off the hot path.*
 //!
-//! A shard with links already knows the interest of all shards, so the ledger is only a view and
-//! takes no memory.
+//! A shard with links to other servers already knows the interest of all shards, so the ledger is
+//! only a view and takes no memory.
 
 use super::groups::sum;
 use super::{Interest, Layer, NONE, PatternId};
@@ -28,7 +29,8 @@ pub struct Cursor {
     groups_left: Option<usize>,
 }
 
-/// Maximum bytes of names per step. Each entry is charged `ENTRY_BYTES` on top of its names.
+/// Maximum bytes of names that one call of `walk_ledger` reports. Each entry is charged
+/// `ENTRY_BYTES` on top of its names.
 const STEP_BYTES: usize = 64 * 1024;
 const ENTRY_BYTES: usize = 256;
 

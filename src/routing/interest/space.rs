@@ -1,13 +1,14 @@
 //! An account's subject space: the layers of its patterns, and the audience of a message. *Hot
 //! path.*
 //!
-//! Every account has its own space. `account` decides what crosses from one to another.
+//! Every account has its own space. The `account` module decides what crosses from one to another.
+//! A *link* is a connection to another server.
 //!
 //! The patterns of a space are divided into layers, one for each kind of recipient:
 //!
 //! | layer | whose patterns | excluded from |
 //! |---|---|---|
-//! | [`Layer::own`] | the account's clients | |
+//! | [`Layer::clients`] | the account's clients | |
 //! | [`Layer::importers`] | clients of accounts that import its streams | [`Audience::SERVED`] |
 //! | [`Layer::links`] | routes, and this server's hubs | [`Audience::ROUTED`] |
 //! | [`LinkLayer::Gateways`] | other clusters | the above, and [`Audience::RELAYED`] |
@@ -17,7 +18,7 @@
 //! every kind of recipient may receive every message. For example, a message that entered an
 //! account through a service import may have come from an account that imports its streams.
 //! Importers are therefore not in its audience, and `services` delivers the message to the right
-//! ones.
+//! importers itself.
 //!
 //! Whether a link gets a message is decided on the link's shard (`router::relay`). The three link
 //! layers avoid forwarding a message to a shard whose links would all reject it.
@@ -51,16 +52,20 @@ pub(super) const SCOPE_BITS: u32 = ACCOUNT_BITS + Audience::BITS;
 
 /// The number of layer kinds.
 pub(super) const LAYERS: usize = 5;
+/// The kind of the importers' layer. In an `Audience`, the same value is the bit that excludes
+/// importers.
 const IMPORTERS: u8 = 1;
-/// The first link layer.
+/// The kind of the first link layer. In an `Audience`, the same value is the bit that excludes
+/// routes and gateways.
 const LINKS: u8 = 2;
-// Pseudo layers that only tag announcements. They have no patterns, and are not counted in
-// `LAYERS`.
+// Pseudo layers that only tag announcements between shards. They have no patterns, and are not
+// counted in `LAYER_KINDS`.
 const PULLS: u8 = 5;
 const REPLY_ROUTES: u8 = 6;
 const INTEREST_TABLE: u8 = 7;
 const MOVED_GROUPS: u8 = 8;
-/// An [`Audience`] bit that does not correspond to a layer.
+/// An [`Audience`] bit that does not correspond to a layer. It marks a message from another
+/// cluster, which has already passed its account's service imports.
 const NO_IMPORTS: u8 = 4;
 
 impl LinkLayer {
@@ -143,7 +148,7 @@ impl Layer {
         self.is_links().then(|| self.kind() - usize::from(LINKS))
     }
 
-    /// The encoding used on lanes.
+    /// The encoding used in messages between shards.
     pub fn number(self) -> u32 {
         self.0
     }
@@ -196,7 +201,7 @@ impl Audience {
         self.0 & IMPORTERS == 0
     }
 
-    /// The encoding used on lanes.
+    /// The encoding used in messages between shards.
     #[inline]
     pub fn bits(self) -> u8 {
         self.0

@@ -2,9 +2,9 @@
 //! them between messages. *Hot path of stream responses.*
 //!
 //! A subject's *stem* is its prefix through the last dot. [`super::one_off_subjects`] explains when
-//! the answer for the stem followed by `*` is also the subject's answer.
+//! the answer (lookup result) for the stem followed by `*` is also the subject's answer.
 //!
-//! Gain: without it, `stream-publish-window` takes 13 % more CPU time.
+//! Gain: without stems, the benchmark `stream-publish-window` takes 13 % more CPU time.
 
 use super::Interest;
 use super::fanout::{AnswerKind, Recipients};
@@ -27,9 +27,10 @@ impl Interest {
             || hops(&self.own.accounts, &self.responses, scope, subject).is_some()
     }
 
-    /// The recipients of all subjects with this stem, except subjects for which [`Interest::names`]
-    /// is true. Returns `None` if the recipients vary or are not cached. A full cache is offered
-    /// the answer only if the stem `is_repeated`.
+    /// The recipients of all subjects with this stem, except subjects for which
+    /// [`Interest::has_specific_recipients`] is true. Returns `None` if the recipients vary or are
+    /// not cached. Once the cache is large enough to be selective, a missing answer is offered to
+    /// it only if `is_repeated` is set.
     pub fn recipients_below(
         &mut self,
         scope: Scope,

@@ -1,8 +1,8 @@
 //! Identifies the patterns of other servers that belong to streams. *Off the hot path:* the result
-//! is stored in the answer.
+//! is stored in the cached lookup result. A *link* is a connection to another server.
 //!
-//! A stream's leader advertises the stream's subjects with marker subscriptions, called badges
-//! ([`leaders`]). Patterns for acks and direct gets are recognized by their shape.
+//! A stream's leader advertises the stream's subjects with special subscriptions, called leader
+//! markers ([`leaders`]). Patterns for acks and direct gets are recognized by their shape.
 
 use super::{Interest, Layer, SYSTEM_QUEUE};
 use hashbrown::HashMap;
@@ -27,10 +27,10 @@ pub enum RemoteStream {
     Disputed,
 }
 
-/// The links with a badge for each pattern.
+/// The links with a leader marker for each pattern.
 type Badges = HashMap<Box<[u8]>, Vec<Slot>, Keyed>;
 
-/// The badges that the links of this shard have announced.
+/// The leader markers that the links of this shard have announced.
 #[derive(Debug)]
 pub(super) struct Leaders(KeyMap<AccountId, Badges>);
 
@@ -86,6 +86,7 @@ impl Interest {
         } else if badges.is_empty() {
             all.remove(account);
         }
+        // Invalidate the cached lookup results that include this pattern.
         let key = Pattern::new(pattern).map(|it| self.patterns.key(Layer::links(account), it));
         if let Some(id) = key.and_then(|key| self.patterns.find(key)) {
             self.changed(id, b"", None, &mut |_| ());
@@ -93,7 +94,7 @@ impl Interest {
     }
 }
 
-/// The stream subject that a subscription advertises, if it is a badge.
+/// The stream subject that a subscription advertises, if it is a leader marker.
 pub fn led_subject<'a>(pattern: &'a [u8], queue: &[u8]) -> Option<&'a [u8]> {
     leaders::led_by(pattern).filter(|_| queue == SYSTEM_QUEUE)
 }

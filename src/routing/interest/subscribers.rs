@@ -1,5 +1,7 @@
 //! A shard's local subscriptions. *Hot path: finding a member of a large queue group. The rest runs
-//! when an answer is built.*
+//! when an answer is built.* An *answer* is the cached result of a subject lookup. A delivery's
+//! *head* is the start of its `MSG` line. A JetStream delivery *shows* the stored message's subject
+//! instead of the subject that it was routed by.
 
 use super::delivery_permissions::DeliveryPermissions;
 use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
@@ -30,7 +32,8 @@ pub struct Subscribers {
     /// The denied subjects of each connection. Few connections have any.
     pub(super) hidden: HashMap<Slot, Hidden, Keyed>,
     pub(super) delivery_permissions: DeliveryPermissions,
-    /// Measures the work of building answers, beyond the per-recipient cost.
+    /// Counts the steps (units of the shard's work budget) spent on building answers, beyond the
+    /// per-recipient cost.
     pub(super) meter: Meter,
 }
 
@@ -99,12 +102,12 @@ impl PackedListPosition {
         self.0
     }
 
-    /// Only valid for a plain subscription.
+    /// Sets the next subscription in the list. Only valid for a plain subscription.
     pub(super) fn set_next(&mut self, id: u32) {
         self.0 = id;
     }
 
-    /// Only valid for a plain subscription.
+    /// Sets the previous subscription in the list. Only valid for a plain subscription.
     pub(super) fn set_previous(&mut self, id: u32) {
         self.1 = id;
     }
@@ -227,6 +230,7 @@ impl Subscribers {
             && (self
                 .delivery_permissions
                 .withholds(self.slot_of(id), shown, reply)
+                // An alias receives only the deliveries of consumers.
                 || !reply.starts_with(b"$JS.ACK.") && self.is_alias(id))
     }
 
@@ -239,8 +243,8 @@ impl Subscribers {
         self.subscriptions[id].slot
     }
 
-    /// Moves the plain subscriptions to which a subject is denied into `left_out`. A connection may
-    /// have thousands, so its rules are evaluated only once.
+    /// Moves the plain subscriptions to which a subject is denied into `denied_ids`. A connection
+    /// may have thousands, so the verdict is computed once per connection.
     pub(super) fn retain_permitted(
         &self,
         plain: &mut Vec<SubscriptionId>,

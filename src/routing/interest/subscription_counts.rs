@@ -1,21 +1,21 @@
 //! Counts subscriptions that share a pattern. *Off the hot path*: used when a subscription is added
-//! or removed, and when an answer is built.
+//! or removed, and when a subject is resolved.
 //!
 //! A message costs a shard one delivery per subscription, and that work cannot be split. Therefore:
 //! - The publisher is charged for all deliveries, including those on other shards. So every shard
 //!   knows roughly how many subscriptions the others have.
-//! - A connection may have only a limited number of *twins*: subscriptions that duplicate the
-//!   pattern of another of its subscriptions. Without twins, a message reaches a connection once
-//!   per matching pattern, and the trie bounds the number of those.
+//! - A connection may have only a limited number of *duplicates*: subscriptions that repeat the
+//!   pattern of another of its subscriptions. Without duplicates, a message reaches a connection
+//!   once per matching pattern, and the trie bounds the number of those.
 //!
 //! Plain and queue subscriptions are counted separately. Queue subscriptions to a literal pattern
 //! are not counted, because a subject matches only one literal pattern, and its number of groups is
 //! limited.
 //!
 //! Invariants
-//! - A pattern with more than [`FEW`] plain subscriptions has an entry in `here`, and its
-//!   subscriptions are counted per connection. With fewer, they are scanned linearly.
-//! - A connection's twin count is exact.
+//! - A pattern with more than [`SCAN_THRESHOLD`] plain subscriptions has an entry in `local`, and
+//!   its subscriptions are counted per connection. With fewer, they are scanned linearly.
+//! - A connection's duplicate count is exact.
 
 use super::PatternId;
 use trunkline_base::ids::{ShardId, Slot};
@@ -36,7 +36,7 @@ pub(super) struct SubscriptionCounts {
     queued: KeyMap<(PatternId, Slot), u32>,
     /// Approximate counts of plain subscriptions on other shards.
     elsewhere: KeyMap<PatternId, Vec<(ShardId, u32)>>,
-    /// Twin counts, indexed by slot.
+    /// Duplicate counts, indexed by slot.
     twins: Vec<u32>,
 }
 
@@ -101,6 +101,8 @@ impl SubscriptionCounts {
             self.of_connections.remove((pattern, slot));
         }
         self.forget_twin(slot, left > 0);
+        // Stop counting only at half the threshold, so that a count near the threshold does not
+        // switch back and forth.
         if count <= FEW / 2 {
             self.here.remove(pattern);
             for other in others {
@@ -110,7 +112,7 @@ impl SubscriptionCounts {
         count
     }
 
-    /// Counts a new queue subscription of a wildcard pattern.
+    /// Counts a new queue subscription to a wildcard pattern.
     pub(super) fn join_group(&mut self, pattern: PatternId, slot: Slot) {
         let count = self.queued.get_or_default((pattern, slot));
         *count += 1;
@@ -132,13 +134,13 @@ impl SubscriptionCounts {
         self.forget_twin(slot, !is_last);
     }
 
-    /// Whether a connection has a queue subscription of a wildcard pattern.
+    /// Whether a connection has a queue subscription to a wildcard pattern.
     pub(super) fn is_in_group(&self, pattern: PatternId, slot: Slot) -> bool {
         self.queued.contains((pattern, slot))
     }
 
-    /// Whether a connection has a plain subscription of the pattern. `all` are the connections of
-    /// the pattern's plain subscriptions.
+    /// Whether a connection has a plain subscription to the pattern. `connections` are the
+    /// connections of the pattern's plain subscriptions.
     pub(super) fn has(
         &self,
         pattern: PatternId,
@@ -151,7 +153,7 @@ impl SubscriptionCounts {
         all.any(|other| other == slot)
     }
 
-    /// The number of a connection's twins.
+    /// The number of a connection's duplicate subscriptions.
     pub(super) fn twins_of(&self, slot: Slot) -> usize {
         let twins = self.twins.get(slot.index());
         twins.map_or(0, |twins| *twins as usize)

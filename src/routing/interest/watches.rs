@@ -1,5 +1,5 @@
 //! Change notifications for accounts in which a server component watches subscriptions, on any
-//! shard or behind a link. *Off the hot path.*
+//! shard or on another server. *Off the hot path.*
 
 use super::prefixed::Prefixed;
 use super::{Interest, Layer, NONE};
@@ -12,7 +12,7 @@ use trunkline_base::subject::Pattern;
 pub struct Watches {
     watched: BTreeSet<AccountId>,
     /// Watched accounts with unreported changes, each with the [`fnv_1a_64`] hashes of the changed
-    /// patterns. Drained by the shard's next chores.
+    /// patterns. Drained by the shard's next housekeeping pass.
     changed: BTreeMap<AccountId, Vec<u64>>,
 }
 
@@ -51,7 +51,7 @@ impl Watches {
 
 impl Interest {
     /// Whether exactly this subject has a subscription in an account, on any shard or server.
-    /// Subscriptions of accounts that import the stream count too. With `is_plain`, queue
+    /// Subscriptions of accounts that import the subject count too. With `plain_only`, queue
     /// subscriptions do not count.
     pub fn has_subscription(&self, account: AccountId, subject: &[u8], is_plain: bool) -> bool {
         let hash = self.hash(subject);

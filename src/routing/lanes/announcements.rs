@@ -1,9 +1,10 @@
-//! Pending announcements to all other shards, coalesced to the latest one per pattern and queue
-//! group.
+//! Pending announcements (changes to this shard's subscriptions) for all other shards, coalesced to
+//! the latest one per pattern and queue group.
 //!
 //! An announcement carries a state, not a delta, so a later one replaces an earlier one. However
-//! fast a client subscribes and unsubscribes, the cost to other shards depends on the number of
-//! pushes and patterns, not of operations.
+//! fast a client subscribes and unsubscribes, the cost to other shards depends only on the number
+//! of patterns and of pushes. A push sends the pending announcements as one parcel (a packed batch)
+//! on every lane (the queue to another shard).
 
 use super::Parcel;
 use crate::interest::InterestUpdate;
@@ -19,8 +20,8 @@ const KEPT: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     parcel: Parcel,
-    /// The offset in the parcel of each pattern and group. The hash is keyed, because clients
-    /// choose the patterns.
+    /// For each pattern and group, the offset of its announcement in the parcel. The hash is keyed,
+    /// because clients choose the patterns.
     places: HashTable<usize>,
     secret: Keyed,
 }

@@ -1,10 +1,12 @@
-//! A shard's board: a bitmap of the other shards that have used their lanes to it. *Hot path.*
+//! A shard's board: a bitmap of the other shards that have put something on their lanes (queues) to
+//! this shard. *Hot path.*
 //!
-//! It lets a turn poll only the active lanes, instead of the lanes of all shards.
+//! It lets the reading shard poll only the active lanes, instead of the lanes of all shards.
 //!
-//! Invariant: a sender posts its bit after each parcel and each new debt, before it does anything
-//! else. The reader then polls that lane until it sees no debt and, after that, no parcel. So a
-//! lane that is neither posted nor watched holds no parcel that any shard or client has acted on.
+//! Invariant: a sender posts its bit after each parcel (a batch of items) and each new debt (a
+//! notice that a parcel is about to be queued), before it does anything else. The reader then
+//! watches that lane: it polls the lane until it sees no debt and, after that, no parcel. So a lane
+//! that is neither posted nor watched holds no parcel that any shard or client has acted on.
 
 use super::atomic::{AtomicU64, Ordering};
 use trunkline_base::ids::{ShardId, ShardSet};
@@ -15,7 +17,8 @@ use trunkline_base::ids::{ShardId, ShardSet};
 pub(super) struct Board(AtomicU64);
 
 impl Board {
-    /// With a single peer, always polling its lane is cheaper than a board.
+    /// Whether a server with this many shards uses boards. With a single peer, always polling its
+    /// lane is cheaper than a board.
     pub(super) fn is_needed(shards: usize) -> bool {
         shards != 2
     }

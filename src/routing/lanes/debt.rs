@@ -1,8 +1,10 @@
-//! A lane's debt: the oldest parcel that is stamped but not yet on the lane, although its effects
-//! may already be visible. *Hot path.*
+//! A lane's debt. *Hot path.* A lane is a queue of parcels (batches of messages) from one shard to
+//! another, and each parcel is stamped with the time of its push. The sender *owes* a parcel that
+//! is stamped but not yet on the lane, although its effects may already be visible. The debt is the
+//! stamp of the oldest such parcel.
 //!
 //! A debt is one atomic per lane, and no shard blocks on it. The sender writes it when a push goes
-//! to several shards, and when a lane is full. The receiver reads it once per drain.
+//! to several shards, and when a lane is full. The receiver reads it each time it drains its lanes.
 
 use super::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,12 +1,16 @@
 //! The receiving side of the lanes: decides which parcels a drain consumes, and in which order.
-//! *Hot path.*
+//! *Hot path.* A *lane* is a queue from another shard, and a *parcel* is one timestamped batch on
+//! it, of either messages or subscription *announcements*. A *drain* is one pass over the lanes. A
+//! lane's *debt* is the stamp of the oldest parcel that the sender has yet to put on it. The
+//! *board* is a bitmap in which senders mark the lanes that they have used.
 //!
 //! Invariants
 //! - A drain reads the clock, then the debts, then the message lanes, then the announcement lanes
 //!   (`lanes` explains why). Anything pushed later waits for the next drain.
 //! - All announcements in the drain's snapshot are consumed before its first message.
 //! - Restarting a drain loses nothing, because unconsumed parcels are still on their lanes.
-//! - A drain that was held back by a debt is repeated with its old clock reading, so later debts
+//! - A drain consumes only parcels that are older than every debt. If a debt held some back, the
+//!   drain is repeated with its old clock reading. Newer debts are later than that reading, so they
 //!   cannot hold it back again.
 
 use super::{Board, Incoming, Lanes, Parcel};
@@ -19,7 +23,8 @@ pub(super) struct Drain {
     began: Now,
     /// The peers whose lanes may be non-empty, in addition to those on the board.
     watched: ShardSet,
-    /// The peer that is always polled if it is the only one, in which case no board is used.
+    /// With exactly two shards, there is no board, and this set holds the only peer. Otherwise it
+    /// is empty.
     always_watched: ShardSet,
     /// The number of announcement parcels from each shard.
     announcements: Vec<(ShardId, usize)>,
@@ -165,8 +170,8 @@ impl Lanes {
         }
     }
 
-    /// The second step of [`Lanes::begin_drain`]. The order matters: anything announced before a
-    /// message in the snapshot was published is on its lane by now.
+    /// The second step of [`Lanes::start_drain`]. It must come second. If an announcement preceded
+    /// a message in the snapshot, then that announcement is on its lane by now.
     pub fn note_announcements(&mut self) {
         let Lanes { peers, drain, .. } = self;
         self.board.take(&mut drain.watched);
@@ -234,8 +239,9 @@ impl Lanes {
         Some((from, parcel))
     }
 
-    /// Whether another shard's debt held back the last drain. Client input must then wait, because
-    /// it may have been caused by the owed parcel.
+    /// Whether another shard's debt held back the last drain. Client input must then wait. A client
+    /// may already have seen an effect of the owed parcel, such as a `PONG`, and its input may be a
+    /// reaction to that.
     #[inline]
     pub fn is_held(&self) -> bool {
         self.drain.held_by.is_some()

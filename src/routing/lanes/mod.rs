@@ -1,16 +1,16 @@
 //! One shard's ends of the lanes to and from all other shards. *Hot path.*
 //!
 //! A lane is a bounded single-producer, single-consumer queue of parcels. A parcel holds everything
-//! that one turn has for one shard, so a turn costs one push per destination. Interest
-//! announcements travel on lanes of their own, separate from messages.
+//! that one turn (one pass of the shard's event loop) has for one shard, so a turn costs one push
+//! per destination. Interest announcements travel on lanes of their own, separate from messages.
 //!
 //! Invariants (these provide promise 1 of docs/internals/architecture.md: after the `PONG` that
 //! follows a `SUB`, a publish on any shard reaches the subscription)
 //! - [`Lanes::push`] puts announcements on *every* lane before it puts a message on *any* lane. A
-//!   drain first takes a snapshot of the queued messages, then applies all announcements, and then
-//!   delivers the snapshot. A shard that receives a message therefore knows every subscription that
-//!   was announced before the message was published, even if the message came through a third
-//!   shard.
+//!   drain (one pass over the incoming lanes) first takes a snapshot of the queued messages, then
+//!   applies all announcements, and then delivers the snapshot. A shard that receives a message
+//!   therefore knows every subscription that was announced before the message was published, even
+//!   if the message came through a third shard.
 //! - While an announcement is blocked on a full lane ([`Lanes::announcements_blocked`]), no later
 //!   message is pushed, and the shard sends nothing to any client. Holding back only the
 //!   subscribing session would not be enough: a message that it published in the same turn may be
@@ -46,9 +46,9 @@
 //! calls, which is longer than a tick (40 ns on many ARM processors) and longer than a core can
 //! reorder its loads.
 //!
-//! Client input behaves like a parcel that is stamped when it is reaped. A driver reaps, reads the
-//! clock for the drain, drains, and then ingests. While a debt holds a drain back
-//! ([`Lanes::is_held`]), the driver ingests nothing.
+//! Client input behaves like a parcel that is stamped when its I/O completion is reaped. The driver
+//! of a shard reaps, reads the clock for the drain, drains, and then ingests (processes) the input.
+//! While a debt holds a drain back ([`Lanes::is_blocked_by_debt`]), the driver ingests nothing.
 //!
 //! A drain may span several turns. Its snapshot and order stay fixed, and the next drain starts
 //! only once the snapshot is consumed ([`Lanes::has_snapshot_parcels`]), so the argument above
@@ -111,19 +111,19 @@ const SMALL_ANNOUNCEMENTS: usize = 128;
 pub struct Lanes {
     shard: ShardId,
     peers: Peers,
-    /// The peers with an open parcel.
+    /// The peers with an open parcel: one that has items and has not been pushed yet.
     open: ShardSet,
     /// The peers with a backlog of messages, because their lane is full.
     behind: ShardSet,
-    /// The peers whose lane has had no room for `unannounced` yet. Later announcements stay in the
-    /// open parcel until `unannounced` is on every lane.
+    /// The peers whose lane has had no free slot for `unannounced` yet. Later announcements stay in
+    /// the open parcel until `unannounced` is on every lane.
     uninformed: ShardSet,
     unannounced: Option<Arc<Announced>>,
     /// The peers that [`Lanes::is_overloading_peer`] must check.
     burdened: ShardSet,
     /// The peers that were sent messages since the last [`Lanes::give_back`].
     stocked: ShardSet,
-    /// See [`Lanes::unhurried`].
+    /// See `Lanes::lazy_wake_shards`.
     unhurried: ShardSet,
     board: Arc<Board>,
     /// Pending announcements, which are the same for all peers.
@@ -204,7 +204,9 @@ impl Lanes {
         self.to_tell_passing = ShardSet::from_bits(u64::MAX);
     }
 
-    /// Packs a message for one other shard.
+    /// Packs a message for one other shard. `shared` is the message's tail, if it is large enough
+    /// to be shared instead of copied. `picks` names the queue groups for which that shard chooses
+    /// a member.
     #[inline]
     pub fn send<'p>(
         &mut self,

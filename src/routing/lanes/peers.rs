@@ -1,5 +1,5 @@
-//! The lanes between pairs of shards, created lazily when either shard first needs them. *Hot path:
-//! indexing.*
+//! The lanes (queues of message batches, called parcels) between pairs of shards, created lazily
+//! when either shard first needs them. *Hot path: indexing.*
 //!
 //! Gain: the lanes for all pairs of 64 shards take 17 MiB, and an idle server uses only a few of
 //! them.
@@ -32,7 +32,7 @@ pub(super) struct Peers {
 /// The state shared by all shards for creating lanes on demand.
 #[derive(Debug)]
 pub(super) struct Mesh {
-    /// The capacity of a message lane. `announcements` is that of an announcement lane.
+    /// The capacity of a message lane. `announcement_capacity` is that of an announcement lane.
     parcels: usize,
     announcements: usize,
     boards: Vec<Arc<Board>>,
@@ -45,7 +45,7 @@ pub(super) struct Mesh {
 pub(super) struct Peer {
     pub(super) outgoing: Outgoing,
     pub(super) incoming: Incoming,
-    /// The open parcel.
+    /// The parcel that is being filled for the next push.
     pub(super) messages: Parcel,
     /// The work that the open parcel causes on the peer, counting only expensive messages.
     pub(super) steps: usize,
@@ -67,7 +67,8 @@ pub(super) struct Outgoing {
     /// Buffers returned by the peer, so that this shard keeps reusing the same few.
     pub(super) emptied: rtrb::Consumer<Vec<u8>>,
     pub(super) debt: Arc<Debt>,
-    /// The peer's board, and this shard's ID. `None` if the peer always polls these lanes.
+    /// The peer's board (the bitmap in which senders mark the lanes that they have used), and this
+    /// shard's ID. `None` if the peer always polls these lanes.
     pub(super) board: Option<(Arc<Board>, ShardId)>,
 }
 
@@ -77,6 +78,7 @@ pub(super) struct Incoming {
     pub(super) messages: rtrb::Consumer<Parcel>,
     pub(super) announcements: rtrb::Consumer<Arc<Announced>>,
     pub(super) emptied: rtrb::Producer<Vec<u8>>,
+    /// The stamp of the oldest parcel that the peer has yet to put on the lane.
     pub(super) debt: Arc<Debt>,
 }
 

@@ -1,7 +1,9 @@
 //! The sending side of the lanes: pushes parcels, and keeps a backlog for full lanes. *Hot path.*
 //!
-//! The order within a push is an invariant (`lanes`): first the backlog, then announcements to all
-//! shards, then messages.
+//! A lane is a queue to another shard, and a parcel is one timestamped batch on it. A lane's *debt*
+//! is the stamp of the oldest parcel that is not on the lane yet. The order within a push is an
+//! invariant (see the `lanes` module): first the backlog, then announcements to all shards, then
+//! messages.
 
 use super::{Announced, Incoming, Lanes, Outgoing, Parcel, Peer};
 use std::collections::VecDeque;
@@ -49,9 +51,9 @@ impl Lanes {
         pushed
     }
 
-    /// The shards that the last [`Lanes::push`] sent only a few announcements, with room for many
-    /// more. Such a shard need not be woken if it has no sessions, because it drains before it does
-    /// anything else.
+    /// The shards to which the last [`Lanes::push`] sent only a few announcements, and whose lanes
+    /// have capacity for many more. Such a shard need not be woken if it has no sessions, because
+    /// it drains before it does anything else.
     #[inline]
     pub fn unhurried(&self) -> ShardSet {
         self.unhurried
@@ -134,7 +136,7 @@ impl Lanes {
 }
 
 impl Outgoing {
-    /// Puts a parcel on its lane, or returns it if there is no room.
+    /// Puts a parcel on its lane, or returns it if the lane is full.
     #[inline]
     fn push_messages(&mut self, parcel: Parcel) -> Result<(), Parcel> {
         let pushed = self.messages.push(parcel);
@@ -170,7 +172,7 @@ impl Outgoing {
         self.announcements.buffer().capacity() - self.announcements.slots()
     }
 
-    /// Marks these lanes on the peer's board.
+    /// Marks these lanes on the peer's board, so that the peer polls them.
     #[inline]
     fn post(&self) {
         if let Some((board, sender)) = &self.board {

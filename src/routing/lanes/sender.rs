@@ -8,11 +8,11 @@ use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 pub struct Sender {
     pub shard: ShardId,
     /// The top bits of the slot hold the [`Origin`]. A separate field would cost space and time in
-    /// every message on a lane.
+    /// every message between shards.
     pub(super) connection: ConnectionId,
 }
 
-/// The kind of publisher. It is preserved across lanes and imports.
+/// The kind of publisher. It is preserved when a message crosses to another shard or account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     Client = 0,
@@ -22,13 +22,13 @@ pub enum Origin {
     Stream = 2,
     /// An event or response from the server itself.
     Server = 3,
-    /// Another server, for a response that only this server awaited and has mapped into the
-    /// requester's account. It is routed on like a client's message, but its link can still be
-    /// paused.
+    /// Another server, as the sender of a service import response. Only this server was waiting for
+    /// the response, and has mapped it into the requester's account. From there it is routed like a
+    /// client's message, but the link that it arrived on can still be paused.
     Response = 4,
 }
 
-/// The number of bits for the slot. A shard has far fewer connections.
+/// The number of bits for the slot. A shard has far fewer than 2^29 connections.
 const SLOT_BITS: u32 = 29;
 const SLOT_MAX: u32 = (1 << SLOT_BITS) - 1;
 
@@ -85,7 +85,7 @@ impl Sender {
         }
     }
 
-    /// `None` for the server.
+    /// The publisher's connection, without the origin bits. `None` for the server.
     pub fn connection(self) -> Option<ConnectionId> {
         let slot = self.slot();
         let reuse = self.connection.reuse;

@@ -1,7 +1,9 @@
 //! Schedules outbound route connections: which address to dial next, and when. *Control path.*
 //!
-//! A target is an address at which a server is expected. It is dialled while that server is missing
-//! a link. Each dial creates one link, whose slot is chosen once the server has identified itself.
+//! A target is an address at which a server is expected. Two servers are connected by several links
+//! (route connections), one per *slot*: a position in the route pool, or a pinned account. A target
+//! is dialled while its server is missing a link. Each dial creates one link, whose slot is chosen
+//! once the server has identified itself.
 //!
 //! Invariants
 //! - At most one dial per server is in flight, so wrong credentials cost one connection rather than
@@ -25,8 +27,8 @@ const DIALS_MAX: usize = 16;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff for a configured target, as in nats-server.
 const PAUSE_CONFIGURED: Duration = Duration::from_secs(1);
-/// Maximum backoff for other targets during their first minute of failures, and the minimum after a
-/// rejection.
+/// Maximum backoff for learnt targets during their first minute of failures. It is also the minimum
+/// delay for any target after a rejection.
 const PAUSE_EARLY: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -59,7 +61,7 @@ pub enum DialFailure {
     Itself,
     /// A different server now has the address.
     Stranger,
-    /// The server already has all its links, or opened this one itself.
+    /// The server already has all its links, or has itself opened the link for this slot.
     NotNeeded,
     /// One of the two servers rejected the other.
     Refused(String),
@@ -71,7 +73,7 @@ pub enum DialFailure {
 pub(super) enum Origin {
     Configured,
     Gossip(GossipMode),
-    /// The server has dialled this one.
+    /// The other server has dialled this server.
     Accepted,
 }
 
@@ -271,7 +273,7 @@ impl Dials {
         })
     }
 
-    /// Records a successful dial. The next one is due at once.
+    /// Records a successful dial. The dial for the server's next link is due at once.
     pub(super) fn succeeded(&mut self, id: DialId, address: SocketAddr, now: Now) {
         if let Some(target) = self.get(id) {
             target.address = Some(address);

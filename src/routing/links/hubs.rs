@@ -2,11 +2,13 @@
 //! *Control path.*
 //!
 //! Invariants
-//! - A remote has at most one dial in flight or one link.
+//! - A remote (an entry of `leafnodes.remotes`) has at most one dial in flight or one link
+//!   (established connection).
 //! - Dials of a remote start at least `reconnect` apart, plus jitter, so that leaf nodes that lost
 //!   their hub together do not reconnect together.
 //! - While servers respond but give no lasting link, the backoff grows with each round over the
-//!   URLs. While no server is reachable, it shrinks, because such dials cost no hub any work.
+//!   URLs. While no server is reachable, the backoff shrinks, because such dials cost no hub any
+//!   work.
 
 use super::dials::between;
 use super::link::{EdgeInfo, FIRST_HUB_NUMBER, Link, LinkCloseReason, LinkInfo};
@@ -89,7 +91,8 @@ struct Remote {
     /// The number of URLs tried in this round.
     tried: usize,
     /// The hosts and ports that accepted a connection but gave no link. They are skipped until the
-    /// others have been tried, because otherwise a nearby one would win every race.
+    /// others have been tried, because a dial uses the first candidate that accepts a connection,
+    /// and a nearby failing host would always be first.
     useless: Vec<(String, u16)>,
     retries: Retries,
     /// The credentials that the hub presented for the last link.
@@ -388,7 +391,8 @@ impl Remote {
             0 => 1,
             _ => CANDIDATES_MAX,
         };
-        // The login and scheme of any one configured URL apply to all others.
+        // If any configured URL uses TLS, all URLs do. The first configured login is the default
+        // for URLs without one.
         let configured = &self.options.urls;
         let is_secure = configured.iter().any(|url| url.is_secure);
         let login = configured.iter().find_map(|url| url.login.as_ref());
@@ -449,7 +453,8 @@ impl Remote {
     }
 }
 
-/// Whether a link established with `old` remains valid under `new`.
+/// Whether a link established with `old` remains valid under `new`. Timeouts and TLS settings other
+/// than the pinned certificates may differ.
 fn is_alike(old: &LeafRemote, new: &LeafRemote) -> bool {
     let pinned = |one: &LeafRemote| one.tls.as_ref().map(|tls| tls.pinned_certs.clone());
     let with_old_dials = LeafRemote {

@@ -1,15 +1,15 @@
-//! The kinds of links, and which interest and messages each kind receives. *Hot path* on a server
-//! with leaf nodes or gateways.
+//! The kinds of links (connections to other servers), and which subscriptions and messages each
+//! kind receives. *Hot path* on a server with leaf nodes or gateways.
 //!
-//! The two tables here prevent loops and duplicate deliveries. The only other rule is that nothing
-//! is sent back to the cluster that it came from.
+//! The rules in `receives_interest_from` and `receives_messages_from` prevent loops and duplicate
+//! deliveries. The only other rule is that nothing is sent back to the cluster that it came from.
 
 /// What is at the other end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkKind {
     /// A server of the same cluster.
     Route,
-    /// A leaf node whose hub this server is.
+    /// A leaf node that uses this server as its hub.
     Spoke,
     /// The hub of this server.
     Hub,
@@ -85,7 +85,8 @@ impl LinkKind {
 }
 
 impl Source {
-    /// Whether the subscriptions are those of leaf nodes, which have an origin.
+    /// Whether the subscriptions are those of leaf nodes, which are tagged with the cluster that
+    /// they originate from.
     pub fn is_leaf(self) -> bool {
         matches!(self, Source::RoutedSpoke | Source::Spoke | Source::Hub)
     }

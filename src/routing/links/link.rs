@@ -1,5 +1,6 @@
-//! A shard's information about a link, and the events and commands that the shard and the
-//! membership exchange about it.
+//! Types that describe a link (a connection to another server). Includes the events and commands
+//! that the link's shard exchanges with the membership, the component that decides which links
+//! exist.
 
 use super::LinkKind;
 use std::net::SocketAddr;
@@ -25,7 +26,8 @@ pub(super) const FIRST_GATEWAY_NUMBER: u64 = 2_000_000_000_000;
 pub struct Link {
     /// `rid` in logs and monitoring. Never reused.
     pub number: ClientNumber,
-    /// The shard that was given the connection. Only that shard knows if it has migrated since.
+    /// The shard that was given the connection. Only that shard knows whether the connection has
+    /// since migrated to another shard.
     pub shard: ShardId,
 }
 
@@ -87,7 +89,7 @@ pub struct LinkInfo {
     pub is_configured: bool,
     pub compression: Compression,
     pub round_trip: Duration,
-    /// The permissions of the remote.
+    /// The remote's `import` and `export` permissions.
     pub import: Option<Rules>,
     pub export: Option<Rules>,
     /// `None` for a route.
@@ -174,8 +176,9 @@ pub enum LinkEvent {
     /// The link is closed. `was_silent` means that the remote stopped responding or reading, so it
     /// may not know yet.
     Ended { was_silent: bool },
-    /// A shard requests a replica link to the server whose name has this hash. The array holds the
-    /// local and the remote shard. This event is not about an existing link.
+    /// A shard requests a replica link (a shard-to-shard connection for stream replication) to the
+    /// server whose name has this hash. The array holds the local and the remote shard. This event
+    /// is not about an existing link.
     ReplicaLinkWanted(u64, [ShardId; 2]),
 }
 

@@ -2,9 +2,9 @@
 //! nodes are placed like clients.
 //!
 //! With `placement: pack`, a link starts on the first shard and migrates under load. With `spread`,
-//! it starts on the shard with the fewest links of the same kind and slot. One busy account keeps
-//! one link to each server busy, so counting all links alike could put all the busy ones on one
-//! shard.
+//! it starts on the shard with the fewest links of the same kind and slot (position in the route
+//! pool, or pinned account). A busy account uses the same slot to every server. Counting all links
+//! alike could therefore put all its busy links on one shard.
 
 use super::{FIRST_LINK_SHARD, LinkInfo, LinkKind, RouteSlot};
 use std::collections::BTreeMap;
@@ -31,13 +31,16 @@ impl Placement {
     }
 
     fn place_as(&mut self, number: ClientNumber, kind: LinkKind, slot: &RouteSlot) -> ShardId {
+        // Per shard: the number of links with this kind and slot, and the total number of links as
+        // a tie-breaker.
         let mut counts = vec![(0, 0); usize::from(self.shards)];
         for (shard, its_kind, its_slot) in self.placed.values() {
             let (alike, all) = &mut counts[shard.index()];
             *alike += usize::from(*its_kind == kind && its_slot == slot);
             *all += 1;
         }
-        // The first shard also accepts clients and coordinates streams, so it comes last.
+        // The first shard also accepts clients and coordinates streams, so iterate in reverse to
+        // make it lose ties.
         let shards = (0..self.shards).rev().map(ShardId);
         let shard = shards.min_by_key(|shard| counts[shard.index()]);
         let shard = shard.unwrap_or(FIRST_LINK_SHARD);

@@ -33,7 +33,8 @@ pub struct DialStatus {
     pub attempts: u32,
     /// Why the last dial failed or the last link closed. `None` while the link is up.
     pub last_error: Option<String>,
-    /// `None` while the link is up, during a dial, and if no dial is planned.
+    /// When the next dial is due. `None` while the link is up, during a dial, and if no dial is
+    /// planned.
     pub next_try: Option<Now>,
 }
 
@@ -107,7 +108,8 @@ impl Retries {
         self.not_before = now.after(wait);
     }
 
-    /// Counts a failed dial. Returns the level and the reason for the log.
+    /// Counts a failed dial. Returns the level and the reason for the log. A repeated reason is
+    /// logged at debug level, unless the other server imposed a `wait`.
     pub(super) fn mark_failed(&mut self, why: &str, wait: Duration, now: Now) -> (Level, String) {
         self.mark_rejected(why, wait, now);
         self.attempts = self.attempts.saturating_add(1);

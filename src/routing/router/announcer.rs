@@ -1,11 +1,12 @@
-//! Propagates interest changes to this shard's links. *Runs when a subscription is added or
-//! removed.*
+//! Propagates subscription changes to this shard's links (connections to other servers). *Runs when
+//! a subscription is added or removed.*
 //!
 //! Invariants
 //! - New interest from any shard is written to the links before any message that is published
 //!   later, so a request never overtakes the subscription for its reply.
-//! - Interest removed on another shard is withdrawn only after the drain. A migrating connection
-//!   unsubscribes on one shard and subscribes on another, and the two lanes race.
+//! - Interest removed on another shard is withdrawn only at the end of the drain (the pass over the
+//!   queues from other shards). A migrating connection unsubscribes on one shard and subscribes on
+//!   another, and the two announcements can arrive in either order.
 //! - An interest line is written only if it changes the other server's state. While a link is
 //!   receiving the initial subscription list, a line may be duplicated.
 
@@ -20,7 +21,8 @@ use trunkline_base::ids::{AccountId, Slot};
 /// Maximum number of withdrawals deferred to the end of a drain. Beyond it, each new one forces out
 /// another.
 const DEFERRED_WITHDRAWALS_MAX: usize = 4096;
-/// A placeholder for a weight last sent to the links, which differs from every real weight.
+/// A placeholder for the weight (subscription count) last sent to the links, when that is unknown.
+/// It differs from every real weight, so the next one is always sent.
 const UNKNOWN: u32 = u32::MAX;
 
 /// Interest changes that have not been sent to the links yet.
@@ -33,7 +35,8 @@ pub(super) struct Announcer {
     fading: BTreeMap<Change, u32>,
     /// The links that have received only part of the subscription list.
     listing: BTreeSet<Slot>,
-    /// Whether a subscription list may have sent a link a weight other than the one in `fading`.
+    /// Whether the initial subscription list may have given some link a weight that differs from
+    /// the one recorded in `deferred_withdrawals`.
     has_listed: bool,
 }
 
@@ -109,7 +112,8 @@ impl Links {
     /// Queues an update that this shard announces to other shards, for sending to the links too.
     #[inline]
     pub(super) fn note(&mut self, wants: &InterestUpdate<'_>) {
-        // Counts of plain subscriptions above 1 only matter to shards.
+        // Links need to know only whether a pattern has plain subscriptions. Counts above 1 matter
+        // only to other shards.
         if self.are_concerned_by(wants) && (wants.weight <= 1 || !wants.queue.is_empty()) {
             self.announcer
                 .noted
@@ -117,7 +121,7 @@ impl Links {
         }
     }
 
-    /// Cancels the delayed end of an interest, and returns the weight that the links last got.
+    /// Cancels a deferred withdrawal, and returns the weight that was last sent to the links.
     fn take_deferred_withdrawal(&mut self, change: &Change) -> Option<u32> {
         if self.announcer.fading.is_empty() {
             self.announcer.has_listed = !self.announcer.listing.is_empty();
@@ -136,8 +140,9 @@ impl Links {
     }
 }
 
-/// Sends a link the next pattern of this server's subscription list, unless `is_skipped`. Withdraws
-/// the pattern if only the previous permissions, `before`, imported it. Returns `false` at the end.
+/// Sends a link the next pattern of this server's subscription list, unless `is_skipped`. If the
+/// link's permissions have changed so that only `old_policy` allows the pattern, withdraws it
+/// instead. Returns `false` at the end.
 pub fn send_next_interest(
     router: &mut Router,
     slot: Slot,
@@ -201,7 +206,8 @@ fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool)
     let weight = on_link(entry, holders);
     let is_news = match router.links.take_deferred_withdrawal(change) {
         Some(told) => told != weight,
-        // For plain subscriptions, only the first and the last change the links' state.
+        // For plain subscriptions, only adding the server's first one or removing its last one
+        // changes the links' state.
         None => !entry.queue.is_empty() || holders == u32::from(!has_ended),
     };
     if is_news {

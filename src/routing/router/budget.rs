@@ -1,6 +1,8 @@
-//! Charges routing work to the budget, and limits deliveries to what it allows. *Hot path.*
+//! Charges routing work to the budget (the work that a shard may start before serving other
+//! clients), and limits deliveries to what it allows. *Hot path.*
 //!
-//! The budget itself is stored in [`crate::interest`], which charges for lookups.
+//! The budget itself is stored in [`crate::interest`], which charges for lookups. A *uniform batch*
+//! is a run of messages that differ only in their payloads.
 
 use super::Router;
 use super::delivery::{Copy, Delivering};
@@ -29,8 +31,8 @@ impl Router {
         self.interest.budget.is_spent()
     }
 
-    /// Whether the rest of a uniform batch must be deferred, after `done` of its messages were
-    /// published.
+    /// Returns whether the rest of a uniform batch must be deferred, after `published` of its
+    /// messages were published. If so, records the number deferred.
     pub fn holds_back(&mut self, uniform: &UniformBatch<'_>, done: usize) -> bool {
         let holds = done < uniform.count && self.is_spent();
         if holds {
@@ -78,8 +80,9 @@ impl<W: Watch> Delivering<'_, W> {
         self.route_by(copy, answer, budget, Fanout::price, deliver)
     }
 
-    /// The worst-case cost of finding a queue member that accepts a message. Every member may
-    /// decline it, because it is the publisher's own or is denied the subject.
+    /// The worst-case cost of finding a queue member that accepts a message. Any member may decline
+    /// the message, either because the member belongs to the publisher and echo is off, or because
+    /// it is denied the subject.
     #[inline]
     pub(super) fn member_retry_cost(&self, fanout: &Fanout) -> usize {
         let may_refuse = || self.no_echo.is_some() || self.subscribers.has_denied_subjects();

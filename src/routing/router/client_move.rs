@@ -12,7 +12,8 @@ impl Router {
         self.change(|interest, mut announce| interest.subscribe_moved(wish, &mut announce))
     }
 
-    /// See [`Outboxes::add_rest`]. A link keeps its own limit.
+    /// See [`Outboxes::prepend_moved_outbox`]. For a link to another server, the link's own size
+    /// limit applies.
     pub fn add_rest(&mut self, slot: Slot, rest: MovedOutbox) {
         match self.links.get(slot) {
             Some(link) => link.fill(&mut self.outboxes, |all| all.add_rest(slot, rest)),
@@ -26,12 +27,14 @@ impl Router {
     }
 }
 
-/// Whether a connection in the answer is migrating, and receives the message from the other shard.
+/// Whether a recipient in `answer` (a lookup result) is migrating, and therefore receives the
+/// message from the other shard.
 #[cold]
 pub(super) fn is_for_moving(answer: &Answer, outboxes: &Outboxes) -> bool {
     let is_elsewhere = |slot| match outboxes.passage(slot) {
         GateVerdict::OldShard => true,
-        // If the connection has closed there, that shard may not have received a copy to count.
+        // The new shard counts only if it gets a copy. If the connection has closed there, it may
+        // get none.
         GateVerdict::NewShard(shard) => answer.shards().contains(shard),
         GateVerdict::Here | GateVerdict::None => false,
     };

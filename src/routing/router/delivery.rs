@@ -1,6 +1,10 @@
-//! Delivers messages to their recipients. *Hot path.*
+//! Delivers messages to their recipients. *Hot path.* An *answer* is the result of a subject
+//! lookup. A delivery consists of a *head* (the start of its `MSG` line) and a *tail* (the rest). A
+//! *uniform batch* is a run of messages that differ only in their payloads. A *pick* is the choice
+//! of a queue group member. A *link* is a connection to another server, and a *sink* is the queue
+//! of a session without a socket.
 //!
-//! [`Delivering::deliver_here`] has a match arm for each kind of local recipient. A new kind that
+//! [`Delivering::deliver_local`] has a match arm for each kind of local recipient. A new kind that
 //! is added there receives messages from both local publishers and other shards.
 //!
 //! Invariant: a delivery is counted exactly once, whether or not it is observed.
@@ -32,7 +36,7 @@ use trunkline_protocols::protocol::route::delivery;
 #[derive(Clone, Copy, Debug)]
 pub struct Copy<'a> {
     pub uniform: &'a UniformBatch<'a>,
-    /// The tail as a shared buffer, if it is in one. The uniform batch has one message then.
+    /// The tail as a shared buffer, if it is in one. In that case `uniform` holds a single message.
     pub shared: Option<&'a Bytes>,
     pub routing: Routing,
 }
@@ -112,7 +116,7 @@ pub(super) struct Scratch {
     head: Vec<u8>,
     /// A head whose subject differs from the answer's.
     shown_head: Vec<u8>,
-    /// Whether a recipient was denied the subject that the message shows.
+    /// Whether a recipient was denied the subject that the message shows to subscribers.
     pub(super) has_withheld: bool,
     /// Tracked deliveries whose sessions have not been notified yet.
     pub(super) tracked: Vec<Asked>,
@@ -319,8 +323,9 @@ impl<W: Watch> Delivering<'_, W> {
     }
 
     /// Delivers to the inbox of a user with grants, under the subject that its client knows. The
-    /// inbox's alias may equal any other client's inbox, so it receives only consumer status
-    /// messages, apart from the deliveries that the grants cover.
+    /// inbox's alias (its name without the user) may equal any other client's inbox. So on this
+    /// path the alias receives only consumer status messages. Stored messages that the grants cover
+    /// take another path.
     #[inline(never)]
     fn deliver_to_user_inbox(
         &mut self,
@@ -453,8 +458,8 @@ impl<W: Watch> Delivering<'_, W> {
         true
     }
 
-    /// Delivers a traced message to an account's streams, even if it is trace-only. They report its
-    /// outcome.
+    /// Delivers a traced message to an account's streams, even if it is trace-only. The streams
+    /// report its outcome.
     #[cold]
     #[inline(never)]
     fn deliver_traced_to_sink(
@@ -592,6 +597,7 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> Picked {
         let group = &fanout.groups[index];
         let served = group.served_here();
+        // If the drawn member was not local, no local member has been tried yet. Try one now.
         let untried = number.checked_rem(served).filter(|_| number >= served);
         if untried.is_some_and(|number| self.pick_here(copy, fanout, index, number)) {
             return Picked::Here;
@@ -676,7 +682,8 @@ impl<W: Watch> Delivering<'_, W> {
                 let uniform = copy.uniform;
                 steps += fanout.remote_shard_cost(uniform.first.tail.len()) * uniform.count;
             }
-            // The work of a single pick is bounded by the bytes of the parcel.
+            // A single pick need not be counted, because the size of the parcel (the batch for that
+            // shard) already bounds that work.
             if steps > price::PICK {
                 self.lanes.burden(shard, steps);
             }
@@ -690,8 +697,8 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// A SID prefix with which a sink's subscription receives a message's displayed subject, instead of
-/// the subject it was routed by.
+/// A SID prefix with which a sink's subscription receives a message's shown subject, instead of the
+/// subject it was routed by.
 pub const SINK_SEES_SHOWN: &str = "00";
 
 /// Builds the message that is queued for a sink.
@@ -716,7 +723,7 @@ fn worth_sharing(copy: &Copy<'_>, answer: &Answer) -> Option<Bytes> {
     if tail.len() < SHARED_TAIL_BYTES || copy.shared.is_some() {
         return None;
     }
-    // An unshared tail is copied twice on its way to another shard.
+    // Each other shard counts double, because an unshared tail is copied twice on its way there.
     let holders = answer.width() + 2 * answer.shards().len() as usize;
     (holders > 1).then(|| Bytes::copy_from_slice(tail))
 }

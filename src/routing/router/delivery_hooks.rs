@@ -1,7 +1,7 @@
 //! Hooks for the few deliveries that are traced or show a different subject. *Hot path*, at no cost
 //! for most messages, which are [`Unwatched`].
 //!
-//! All messages share the code of [`super::delivery::Delivering`].
+//! The hooks let all messages share the code of [`super::delivery::Delivering`].
 
 use super::{Copy, OpenLink, StreamTicket};
 use crate::interest::{Interest, SubscriptionId};
@@ -16,9 +16,11 @@ pub trait Watch {
     /// Attributes the following deliveries to this queue group. Empty for plain subscriptions.
     fn enter_group(&mut self, name: &[u8]);
 
+    /// Called for each matching subscription. `miss` is `None` if it got the message.
     fn saw(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<Miss>);
 
-    /// Sends a copy to another shard.
+    /// Sends a copy to another shard. `picks` names the queue groups for which that shard chooses a
+    /// member.
     fn send<'p>(
         &mut self,
         lanes: &mut Lanes,
@@ -33,9 +35,9 @@ pub trait Watch {
         false
     }
 
-    /// Called when a traced message matches streams. Calls `deliver` with the ticket that they need
-    /// for their report, and `deliver` returns whether the sink accepted the message. Streams that
-    /// may not be shown in the trace do not report.
+    /// Called when a traced message matches streams. The implementation calls `deliver` with the
+    /// ticket that the streams need for their report. `deliver` returns whether the streams' queue
+    /// accepted the message. Streams that may not be shown in the trace do not report.
     fn reach_streams(
         &mut self,
         _subscription: SubscriptionId,
@@ -45,7 +47,8 @@ pub trait Watch {
         deliver(None);
     }
 
-    /// Called when a message with these headers matches a link. Decides what is sent on it.
+    /// Called when a message with these headers matches a link to another server. Decides what is
+    /// sent on that link.
     #[inline(always)]
     fn reach_link(&mut self, _link: &OpenLink, _headers: &[u8]) -> Onward {
         Onward::Unchanged
@@ -78,7 +81,7 @@ pub enum Miss {
     Closed,
 }
 
-/// For a message that is not traced. It has no size, and its methods compile to nothing.
+/// The hooks for an ordinary message. The type has no size, and its methods compile to nothing.
 #[derive(Clone, Copy, Debug)]
 pub struct Unwatched;
 

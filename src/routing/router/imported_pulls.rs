@@ -2,11 +2,11 @@
 //!
 //! A pull request that passes through a service import gets a server-generated reply subject,
 //! `_R_.…`. Such a subject always has a recipient: the requester's shard. But a consumer must not
-//! deliver a message to a pull whose client is gone. So that shard announces the client's original
-//! reply subject while the pull is outstanding, and the consumer's shard checks for subscriptions
-//! to that subject.
+//! deliver a message to a pull whose client is gone. The requester's shard therefore announces the
+//! client's original reply subject while the pull is outstanding, and the consumer's shard checks
+//! for subscriptions to that subject.
 //!
-//! Invariant: the announcement is on every lane before the pull is.
+//! Invariant: the announcement is queued for every other shard before the pull request is.
 
 use super::Router;
 use crate::interest::{Hop, InterestUpdate, Layer, Memo, Recipients, Scope};
@@ -46,8 +46,8 @@ impl Router {
         }
         let scope = Scope::published(account);
         let known = self.interest.answer(scope, subject, &mut Memo::default());
-        // A subscription that is denied this subject can still receive deliveries that show another
-        // one.
+        // A subscription that is denied this subject can still receive deliveries that show it a
+        // different subject, so a filtered answer counts as interest.
         known.is_some_and(|known| {
             known.answer.is_filtered() || !matches!(known.answer.recipients(), Recipients::None)
         })
@@ -109,7 +109,8 @@ fn is_pull_wanted(router: &mut Router, exporter: AccountId, subject: &[u8]) -> b
         return is_awaited_behind_link(router, exporter, subject);
     };
     let account = router.interest.accounts().get(importer);
-    // A mapping may choose another subject for each message.
+    // A mapping may choose a different subject for each message, so assume that a mapped reply
+    // subject has a recipient.
     let is_mapped = account.is_some_and(|account| account.mappings.find(&reply).is_some());
     // In a chain of imports, `reply` belongs to an earlier pull, so the recursion terminates.
     is_mapped || router.is_wanted(importer, &reply)

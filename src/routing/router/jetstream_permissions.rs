@@ -1,12 +1,13 @@
 //! Permissions for JetStream deliveries, which show a subject other than the one they are routed
 //! by. *Hot path* of these deliveries; compiles to nothing for other messages.
 //!
-//! As in nats-server, `deny` applies to the subject that a subscription sees, but an answer is
-//! built for the routing subject. A delivery therefore skips some recipients in its answer
-//! ([`Subscribers::is_shown_hidden`]), and also goes to the plain subscriptions that the answer
-//! omits. A queue group member must be allowed both subjects.
+//! As in nats-server, `deny` applies to the subject that a subscription sees, but the answer (the
+//! cached list of recipients) is built for the routing subject. A delivery therefore skips some
+//! recipients in its answer ([`Subscribers::is_shown_denied`]), and also goes to the plain
+//! subscriptions that the answer omits because they are denied the routing subject. A queue group
+//! member must be allowed both subjects.
 //!
-//! [`Subscribers::is_shown_hidden`]: crate::interest::Subscribers::is_shown_hidden
+//! [`Subscribers::is_shown_denied`]: crate::interest::Subscribers::is_shown_denied
 
 use super::Router;
 use super::delivery::{Copy, delivering};
@@ -15,8 +16,9 @@ use trunkline_base::ids::Slot;
 
 impl Router {
     /// Finishes a delivery after the answer's recipients have been served. `is_filtered` means that
-    /// the message is for plain subscriptions and the answer omits some. Returns whether one of
-    /// those accepted it, or any recipient was denied it.
+    /// the message is for plain subscriptions and the answer omits some. Returns `true` if one of
+    /// the omitted subscriptions accepted the message, or if the message was withheld from any
+    /// recipient.
     #[inline(always)]
     pub(super) fn finish_shown(
         &mut self,

@@ -1,4 +1,6 @@
-//! Delivers messages received from other shards. *Hot path.*
+//! Delivers messages received from other shards. *Hot path.* Such a message comes with *picks*: the
+//! queue groups for which this shard must choose a member. If that fails, the message is
+//! *redirected* to another shard or server.
 
 use super::budget::paid_part;
 use super::client_move::is_for_moving;
@@ -19,8 +21,8 @@ struct Received {
 
 impl Router {
     /// Delivers messages from another shard. Returns how many the budget allowed, which is at least
-    /// one. Returns `None`, without delivering anything, if they may continue into another account.
-    /// The caller must then pass them to `services`.
+    /// one. Returns `None`, without delivering anything, if the messages may continue into another
+    /// account. The caller must then pass them to `services`.
     #[inline]
     pub fn receive(&mut self, carried: &Carried<'_>, memo: &mut Memo) -> Option<usize> {
         let received = self.receive_in::<true, _>(carried, memo, Unwatched);
@@ -85,8 +87,8 @@ impl Router {
             let reached;
             (reached, count) = delivering.receive_for_links(&copy, carried, answer, budget);
             is_response = carried.plain && answer.hops().is_some_and(responds);
-            // The sending shard cannot know that a link must reject a message that arrived on
-            // another link.
+            // A link may have to reject a message that arrived on another link. The sending shard
+            // cannot know that, so it is not counted as lost interest.
             let is_refused = carried.publisher.origin() == Origin::Link && answer.has_plain_links();
             let is_missed = carried.plain
                 && !is_response
@@ -172,9 +174,9 @@ impl Router {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Delivers to a member that has just migrated from another shard, which would still serve it
-    /// this message. That shard has no members left, so this is equivalent to redirecting the
-    /// message there and back.
+    /// Delivers to a member that has just migrated here from another shard. That shard is still
+    /// responsible for delivering this message to the member, but has no members of the group left.
+    /// Delivering here is therefore equivalent to redirecting the message there and back.
     #[cold]
     pub(super) fn deliver_to_moved(
         &mut self,
@@ -190,9 +192,9 @@ impl<W: Watch> Delivering<'_, W> {
         is_taken
     }
 
-    /// Delivers to a queue group for which another shard picked this one. If the group has no local
-    /// member left, redirects the messages. Returns `false` if there is no such group, or if the
-    /// message must go to other servers.
+    /// Delivers to a queue group for which another shard picked this shard. If the group has no
+    /// local member left, redirects the messages. Returns `false` if there is no such group, or if
+    /// the message must go to other servers.
     fn deliver_pick(&mut self, copy: &Copy<'_>, answer: &Answer, name: &[u8]) -> bool {
         let Recipients::Many(fanout) = answer.recipients() else {
             return false;

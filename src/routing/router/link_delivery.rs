@@ -1,4 +1,5 @@
-//! Messages to and from other servers. *Hot path* in a cluster.
+//! Messages to and from other servers. *Hot path* in a cluster. A *link* is a connection to another
+//! server. A queue group is *picked* behind a link if its chosen member is on that server.
 //!
 //! Invariants
 //! - A message is written to a link once, with the names of all queue groups that were picked
@@ -7,14 +8,15 @@
 //! - A message from a route is not forwarded to a route (`relay` handles the other kinds of link).
 //!   The exception is a queue message that no local member accepts, which is redirected to a server
 //!   with members, over any kind of link. A Trunkline server is told that it is for the group only
-//!   ([`Groups::repetitions`]). nats-server cannot be told that, so it is skipped if it is known to
-//!   also have plain interest in the subject.
+//!   ([`QueueGroups::repetitions`]). nats-server cannot be told that, so it is skipped if it is
+//!   known to also have plain interest in the subject.
 //! - No message loops. Trunkline counts hops across all servers, up to [`QUEUE_HOPS_MAX`].
-//!   nats-server does not propagate the count, so it is sent a redirected message only by a server
-//!   that is about to withdraw its interest, and not by one whose members are denied the subject.
+//!   nats-server does not propagate the count, so a loop must be ruled out otherwise. A server
+//!   redirects a message to a nats-server only if it is about to withdraw its own interest, and
+//!   never if its members are merely denied the subject.
 //! - A full link drops and counts messages. It is not closed because of them.
 //! - A leaf node or hub is never sent a message above its `max_payload`, because it would close the
-//!   link. In place of such a direct get response, it is sent an error.
+//!   link. If such a message is a direct get response, an error is sent in its place.
 
 use super::delivery::{Copy, Delivering, delivering};
 use super::delivery_hooks::{Onward, Shown, Unwatched, Watch};
@@ -49,8 +51,8 @@ const GROUPS_FRAME_BYTES: usize = 4;
 pub struct Routed {
     /// The number of messages that the budget allowed. At least one.
     pub count: usize,
-    /// Whether they continue into another account, through `services`. Unless they came from a leaf
-    /// node, they can only be responses that this shard awaits.
+    /// Whether the messages continue into another account, through `services`. Unless they came
+    /// from a leaf node, they can only be responses that this shard awaits.
     pub is_response: bool,
     pub is_reached: bool,
 }
@@ -311,7 +313,8 @@ impl<W: Watch> Delivering<'_, W> {
         self.deliver_to_links(copy, fanout, plain)
     }
 
-    /// Picks a local link with far members of a group. Returns whether one accepts the message.
+    /// Picks a local link with far members of a group (members on leaf nodes or in other clusters).
+    /// Returns whether one accepts the message.
     fn pick_far_here(&mut self, copy: &Copy<'_>, fanout: &Fanout, index: usize) -> bool {
         let far = self.pick_far(copy, fanout, &fanout.groups[index], LinkScope::Own);
         if let Some(RemoteMember::Link(slot)) = far {
@@ -374,7 +377,8 @@ impl<W: Watch> Delivering<'_, W> {
         let hops = copy.routing.hops;
         let has_copy = hops >= HANDED_ON && fanout.links.contains(&slot);
         let suits_nats_server = !has_copy && hops < FOR_TRUNKLINES_ONLY;
-        // A hung server's subscriptions persist until its route times out.
+        // Send no direct gets to a server that seems hung. Its subscriptions persist until its
+        // route times out.
         if self.links.awaited.is_down(slot)
             && is_for_replicas(copy.uniform.first.subject, &group.name)
         {

@@ -1,11 +1,12 @@
-//! A directory of the other shards' links. *Hot path: looking up the link on which a message
-//! arrived.*
+//! A directory of the other shards' links (connections to other servers). *Hot path: looking up the
+//! link on which a message arrived.*
 //!
-//! Each shard has a copy of the router's state for every link. It needs a link's kind and origin to
-//! route messages that arrived on it, and its policy to pick a queue group member.
+//! Each shard has a copy of the router's state for every link. A shard needs a link's kind and
+//! origin (the cluster of a leaf node) to route messages that arrived on that link. It needs the
+//! link's policy to pick a queue group member.
 //!
 //! Invariant: a link is in a shard's directory from before its first message until after its last,
-//! because directory updates and messages travel on the same lane.
+//! because directory updates and messages travel on the same lane (the queue between two shards).
 
 use super::{LinkControl, Links, OpenLink, Router, link_mail, relay};
 use crate::interest::{LinkLayer, LinkLocation};
@@ -154,7 +155,7 @@ impl Directory {
 }
 
 impl Links {
-    /// Looks up a link on this shard by name.
+    /// Looks up a link on this shard by its key.
     pub fn named(&self, name: LinkName) -> Option<&OpenLink> {
         self.get(*self.named.get(&name)?)
     }

@@ -1,5 +1,5 @@
-//! Control messages about links, sent between shards in order with the links' traffic. *Control
-//! path.*
+//! Control messages about links (connections to other servers), sent between shards in order with
+//! the links' traffic. *Control path.*
 
 use super::{LinkMove, MarkedReply, OpenLink, Router};
 use crate::links::LinkCommand;
@@ -15,9 +15,11 @@ pub enum LinkControl {
     Closed(Slot),
     /// A link has migrated to the sender from another shard.
     Moved(Arc<LinkMove>),
-    /// The sender has its first session, so the receiver is likely to get the next work.
+    /// The sender has got its first session, so the receiver is likely to get the next one, and
+    /// should leave standby.
     LeaveStandby,
-    /// The sender has a link for the receiver, which must first prepare for links.
+    /// The sender has a link for the receiver, which must first prepare for links by collecting the
+    /// full patterns of all subscriptions.
     Prepare,
     /// The sender is preparing for links, and requests all subscriptions with their full patterns.
     Introduce,

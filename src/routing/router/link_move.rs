@@ -1,18 +1,20 @@
-//! Migration of links to another shard. *Per migration, not per message.*
+//! Migration of links (connections to other servers) to another shard. *Per migration, not per
+//! message.*
 //!
 //! A link migrates like a client (`shard::connection_move`): it briefly exists on both shards, and
 //! the gates of its two outboxes decide which shard delivers each message. There are three
 //! differences.
 //!
-//! - **Its queue groups** switch location atomically on each shard, with the [`Move`]. So no shard
-//!   picks the link at a location where it would not get the message.
+//! - **Its queue groups** switch location atomically on each shard, with the [`Migration`]. So no
+//!   shard picks the link at a location where it would not get the message.
 //! - **Interest lines** are written by both shards during the migration, and each sees changes in
-//!   its own order. So both record the names that changed, and the new shard sends their weights
-//!   again afterwards. It withdraws a name only if it has seen the removal itself or the old shard
-//!   has not sent it yet, because the old shard may have seen an addition first.
+//!   its own order. So both record the *names* (pattern and queue group) that changed, and the new
+//!   shard sends their weights (subscription counts) again afterwards. The new shard withdraws a
+//!   name in only two cases: it has seen the removal itself, or the old shard has not sent the
+//!   withdrawal yet. Otherwise the old shard may simply have seen an addition first.
 //! - **The interest tables** do not change, because they do not store a link's location.
 //!
-//! Invariant: a link's interest does not change until all shards have processed its [`Move`].
+//! Invariant: a link's interest does not change until all shards have processed its [`Migration`].
 
 use super::delivery::Delivering;
 use super::lost_requests::LinkRequests;
@@ -32,7 +34,8 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 
-/// How long after a migration other shards may still also send a link's messages to its old shard.
+/// For this long after a migration, other shards may still send a link's messages to its old shard
+/// as well as to its new one.
 const MOVE_OVERLAP: Duration = Duration::from_secs(1);
 /// A link does not migrate while its pending bytes exceed its `max_pending` divided by this.
 const PENDING_PART: usize = 4;
@@ -185,8 +188,8 @@ impl Links {
         self.moving.all.push(own);
     }
 
-    /// Records the withdrawals that this shard has deferred, and that the other shard may already
-    /// have sent.
+    /// Marks this shard's deferred withdrawals as dirty for the link, because the other shard may
+    /// already have sent them.
     fn touch_fading(&self, link: &mut Moving) {
         for entry in self.fading() {
             if link.receives_client_interest(entry.account) {

@@ -1,4 +1,5 @@
-//! Which subjects may pass a link, in each direction. *Hot path* of links.
+//! Which subjects may pass a link (a connection to another server), in each direction. *Imports*
+//! come from the other server, and *exports* go to it. *Hot path* of links.
 
 use super::relay::LOOP_PREFIX;
 use crate::auth::Permissions;
@@ -17,8 +18,8 @@ const API: &[u8] = b"$JS.API.";
 /// other only by its domain.
 const OF_JETSTREAM: [&[u8]; 4] = [API, b"$KV.", b"$OBJ.", b"$MQTT.TL.keeper"];
 const OF_JETSTREAM_SERVERS: [&[u8]; 2] = [b"$JSC.", b"$NRG."];
-/// The prefix on which mirrors and sources receive their origins' responses, in both Trunkline and
-/// nats-server.
+/// The prefix on which mirrors and sources receive responses from the streams that they copy, in
+/// both Trunkline and nats-server.
 const REPLIES_FOR_MIRRORS: &[u8] = b"$JSC.R.";
 
 /// A link's configured policy.
@@ -37,7 +38,8 @@ pub struct LinkPolicy {
 /// The rules for a leaf node link, in addition to its permissions.
 #[derive(Clone, Debug)]
 pub struct LeafPolicy {
-    /// An empty `default_js_domain` lets the account use the JetStream of the other side.
+    /// Whether the account uses the JetStream of the other side. An empty `default_js_domain`
+    /// enables this.
     pub shares_jetstream: bool,
     pub system_api: SystemApi,
     /// With [`SystemApi::Asks`], the accounts that have a remote. The hub may know them by other
@@ -121,8 +123,8 @@ impl LinkPolicy {
                 || self.is_replication(account, pattern))
     }
 
-    /// Whether a pattern is announced to a leaf node or gateway, which is the case if it may send
-    /// any part of it.
+    /// Whether a pattern is announced to a leaf node or gateway. It is if the other server may send
+    /// any subject that the pattern matches.
     pub(super) fn asks_for(&self, account: AccountId, pattern: &[u8]) -> bool {
         let may_respond = |own: &Permissions| own.responses().is_some();
         let is_withheld = self.border.as_ref().is_some_and(|it| it.withholds(pattern));

@@ -1,19 +1,19 @@
-//! Prepares a shard for its first link. *Once per shard.*
+//! Prepares a shard for its first link (connection to another server). *Once per shard.*
 //!
 //! A link must receive each subscription's full pattern before any message that is published later.
 //! Only the link's own shard can write both in that order, so that shard needs the patterns. The
 //! first shard has them from the start. Any other shard stores most subscriptions only as hashes
 //! until it gets a link:
 //!
-//! 1. It starts storing full patterns, and asks the other shards for an *introduction*.
+//! 1. It starts storing full patterns, and asks the other shards to resend theirs.
 //! 2. Each of them announces its clients' subscriptions again (`interest::hashed_patterns`), and
-//!    its links' entries in the interest tables (`relay::remote_subscriptions`). From then on it
-//!    announces every change.
+//!    its links' entries in the interest tables, which a server with leaf nodes or gateways uses to
+//!    relay subscriptions (`relay::remote_subscriptions`). From then on it announces every change.
 //! 3. When all have responded, the shard adds the client subscriptions to its interest tables, and
 //!    accepts links.
 //!
 //! ```text
-//! Unprepared --prepare--> Asking --all introduced--> Filling --tables filled--> Prepared
+//! Unprepared --prepare--> Collecting --all resent--> Filling --tables filled--> Prepared
 //! ```
 //!
 //! Invariant: a prepared shard stays prepared.
@@ -37,7 +37,7 @@ pub(super) struct Preparation {
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Unprepared,
-    /// Waiting for the introductions of these shards.
+    /// Waiting for these shards to resend their patterns.
     Asking(ShardSet),
     /// Adding the client subscriptions to the interest tables.
     Filling(Cursor),
@@ -106,7 +106,7 @@ impl Links {
         matches!(self.preparation.stage, Stage::Prepared)
     }
 
-    /// Handles [`LinkControl::Introduce`]. The caller then sends the introduction.
+    /// Handles [`LinkControl::Introduce`]. The caller then resends this shard's patterns.
     pub fn handle_introduce(&mut self, shard: ShardId) {
         self.preparation.readers.insert(shard);
     }
@@ -148,9 +148,10 @@ pub fn ask_to_prepare(router: &mut Router, shard: ShardId) {
     link_mail::mail(router, shard, LinkControl::Prepare);
 }
 
-/// One step of an introduction: see [`Interest::announce_again`].
+/// Resends one of this shard's patterns, and returns the next pattern ID, if any. See
+/// [`Interest::reannounce`].
 ///
-/// [`Interest::announce_again`]: crate::interest::Interest::announce_again
+/// [`Interest::reannounce`]: crate::interest::Interest::reannounce
 pub fn announce_again(router: &mut Router, pattern: u32) -> Option<u32> {
     let lanes = &mut router.lanes;
     router

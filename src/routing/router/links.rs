@@ -37,7 +37,8 @@ pub struct Links {
     pub(super) shard: ShardId,
     /// The routes, sorted by slot.
     pub(super) all: Vec<OpenLink>,
-    /// Leaf nodes and gateways, indexed by slot. There may be very many.
+    /// Leaf nodes and gateways (the *edges* of the cluster), indexed by slot. There may be very
+    /// many.
     edges: Vec<Option<Box<OpenLink>>>,
     /// The slots of all links in `all` and `edges`.
     pub(super) named: BTreeMap<LinkName, Slot>,
@@ -243,7 +244,8 @@ impl OpenLink {
         }
     }
 
-    /// Runs `act` on the outboxes with this link's size limit in effect.
+    /// Runs `action` on the outboxes with this link's size limit in effect. That is twice
+    /// `pending_max`, because protocol lines may use as much again as messages.
     #[inline]
     pub(super) fn fill<T>(
         &self,
@@ -267,8 +269,8 @@ impl OpenLink {
         self.fill(outboxes, |outboxes| outboxes.write(self.id.slot, say));
     }
 
-    /// Writes an interest line, if it belongs on this link. For a route, `origin` is that of the
-    /// subscribing leaf node.
+    /// Writes an interest line, if it belongs on this link. On a route, `origin` names the cluster
+    /// of the leaf node that subscribed, and is otherwise empty.
     pub(super) fn tell(
         &self,
         entry: Entry<'_>,
@@ -287,6 +289,8 @@ impl OpenLink {
         let fits = origin.len() + name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES
             <= LINE_BYTES_MAX;
         let is_local = account == accounts.system() && LOCAL_ONLY.contains(&pattern);
+        // Leader markers, the subscriptions that advertise a stream's leader, go only to Trunkline
+        // routes.
         let takes_badges = self.kind == LinkKind::Route && self.is_trunkline;
         if fits
             && writer::are_words([name, pattern, queue])

@@ -1,7 +1,8 @@
 //! One shard's router, which turns publishes into deliveries. *Hot path.*
 //!
-//! It owns everything that a delivery touches: the shard's interest, its connections' outboxes, and
-//! its ends of the lanes.
+//! It owns everything that a delivery touches: the shard's interest (its subscription index), its
+//! connections' outboxes, and its ends of the lanes (the queues between shards). A *link* is a
+//! connection to another server.
 //!
 //! | file | contents |
 //! |---|---|
@@ -29,8 +30,9 @@
 //! | `budget` | charging routing work to the budget |
 //! | `observed_deliveries`, `delivery_hooks` | deliveries observed by logs, sessions, traces |
 //!
-//! Each link-related file owns one type with private fields, such as `Directory` or `ReplyRoutes`.
-//! Operations that also need the interest, lanes or outboxes are functions that take the router.
+//! Each link-related file owns one type with private fields, such as `LinkDirectory` or
+//! `ReplyRoutes`. Operations that also need the interest, lanes or outboxes are functions that take
+//! the router.
 //!
 //! Invariants
 //! - A message goes to every plain subscription once, and to one member of each queue group across
@@ -141,8 +143,8 @@ pub struct Router {
     pulls: ImportedPulls,
     orphans: WaitingOrphans,
     standby: standby::Standby,
-    /// The number of messages at the end of the last uniform batch that were deferred because the
-    /// budget ran out.
+    /// The number of messages at the end of the last uniform batch (a run of messages that differ
+    /// only in their payloads) that were deferred because the budget ran out.
     held_back: usize,
     now: Now,
     /// When unused memory was last freed.
@@ -166,8 +168,9 @@ pub struct Counters {
     /// Deliveries to connections that are about to be closed. Other recipients may have got the
     /// message.
     pub refused_closing: u64,
-    /// Messages that no queue group member accepted, because each was closing, at its delivery
-    /// limit, or the publisher without echo. Other recipients may have received the message.
+    /// Messages that no queue group member accepted, because each member was closing, was at its
+    /// delivery limit, or belonged to a publisher with echo off. Other recipients may have received
+    /// the message.
     pub refused_by_group: u64,
     /// Messages redirected to another shard because the picked group had no local member left.
     pub handed_on: u64,
@@ -297,7 +300,8 @@ impl Router {
         let links = &mut self.links;
         self.interest.unsubscribe(id, &mut |wants| {
             lanes.announce(wants);
-            // A lower count of plain subscriptions only matters to shards.
+            // Links need to know only when the last plain subscription ends. A lower count matters
+            // only to other shards.
             if wants.weight == 0 || !wants.queue.is_empty() {
                 links.note(wants);
             }

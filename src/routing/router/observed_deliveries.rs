@@ -1,5 +1,5 @@
 //! Records deliveries for the `-V` log, and for sessions whose clients may respond to what they
-//! receive. *Hot path* for such deliveries. A shard without any keeps no state.
+//! receive. *Hot path* for such deliveries. A shard with no such deliveries keeps no state.
 
 use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::dialect::Dialect;
@@ -32,7 +32,8 @@ pub struct Asked {
     /// The client's connection.
     pub slot: Slot,
     pub reply: Box<[u8]>,
-    /// Whether the consumer must be notified if the connection closes before it responds.
+    /// Whether the JetStream consumer must be notified if the connection closes before the client
+    /// responds.
     pub is_tracked: bool,
 }
 

@@ -16,7 +16,7 @@ pub struct Publisher<'a> {
     pub scope: Scope,
     /// Whether the publisher's own subscriptions get its messages.
     pub echo: bool,
-    /// The cache position of the answer for the publisher's last subject.
+    /// The position in the routing cache of the lookup result for the publisher's last subject.
     pub memo: &'a mut Memo,
 }
 
@@ -32,9 +32,10 @@ pub enum Published {
 }
 
 impl Router {
-    /// Routes a session's messages. `shared` is the tail as a shared buffer, if it is in one, in
-    /// which case the batch has a single message. Messages beyond the budget are deferred
-    /// ([`Router::take_held_back`]).
+    /// Routes a uniform batch (consecutive messages that differ only in their payloads). `shared`
+    /// is the tail (the bytes after the subject) as a shared buffer, if it is in one, in which case
+    /// the batch has a single message. Messages beyond the budget are deferred
+    /// ([`Router::take_deferred`]).
     ///
     /// Always inlined, because it has one call site and runs for every incoming uniform batch.
     #[inline(always)]
@@ -85,6 +86,8 @@ impl Router {
         published
     }
 
+    /// `IS_FIRST` is set for a message's first routing pass. Only that pass detects service
+    /// imports, counts drops and records deferred messages.
     #[inline(always)]
     fn publish_in<const IS_FIRST: bool, W: Watch>(
         &mut self,

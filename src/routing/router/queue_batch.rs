@@ -1,4 +1,5 @@
-//! Distributes a uniform batch among the members of a queue group. *Hot path.*
+//! Distributes a uniform batch (consecutive messages that differ only in their payloads) among the
+//! members of a queue group. *Hot path.*
 //!
 //! A member is drawn for each message, just as for a single message. The messages are then sorted
 //! by member, and each member gets its share as a uniform batch. All members on another shard get
@@ -24,6 +25,7 @@ use trunkline_protocols::protocol::message::{Message, UniformBatch};
 /// shard.
 #[derive(Debug, Default)]
 pub(super) struct Shares {
+    /// The share drawn for each message.
     drawn: Vec<usize>,
     tails: Vec<u8>,
     /// The exclusive end of each share, as a message index.
@@ -42,6 +44,7 @@ impl Shares {
             counts[share] += 1;
             share
         }));
+        // Turn the counts into start positions (an exclusive prefix sum).
         let mut before = 0;
         for end in &mut self.ends {
             before += std::mem::replace(end, before);
@@ -103,8 +106,8 @@ impl<W: Watch> Delivering<'_, W> {
         reached
     }
 
-    /// Whether every local member accepts its whole share. Messages that one rejected would reach
-    /// another out of order.
+    /// Whether every local member accepts its whole share. If a member rejected messages, they
+    /// would be redirected, and reach another member out of order.
     fn takes_shares(
         &self,
         shares: &Shares,
@@ -200,10 +203,10 @@ impl<W: Watch> Delivering<'_, W> {
     }
 
     /// Redirects messages that no local member accepts to another shard with members. Returns
-    /// whether there is one. `number` is the index of the member that was drawn.
+    /// whether they have a recipient. `member_index` is the index of the member that was drawn.
     ///
-    /// If there is none, a message from another server is not lost yet: the caller passes it to
-    /// [`Router::redirect_to_other_servers`](super::Router::redirect_to_other_servers).
+    /// If there is no such shard, a message from another server is not lost yet: the caller passes
+    /// it to [`Router::redirect_to_other_servers`](super::Router::redirect_to_other_servers).
     pub(super) fn redirect_to_shard(
         &mut self,
         copy: &Copy<'_>,
@@ -239,8 +242,8 @@ impl<W: Watch> Delivering<'_, W> {
         next.is_some()
     }
 
-    /// Picks another shard with a far member. No shard knows which of another's links are full, so
-    /// the search stops after a few shards.
+    /// Picks another shard with a far member, that is, one behind a leaf node or gateway. A shard
+    /// cannot see which links of other shards are full, so the search stops after a few shards.
     #[cold]
     fn pick_far_shard(
         &mut self,

@@ -1,11 +1,11 @@
 //! Pauses local clients that publish to a lagging stream on another server. *Off the hot path:*
-//! links check here only while some stream has requested a hold.
+//! links check here only while some stream has requested a throttle.
 //!
 //! The stream's server cannot stop reading from the route, which carries many clients' messages.
 //! Instead it sends the stream's subjects in a [`HoldNotice`], and the publishers are paused on
 //! their own server.
 //!
-//! Invariant: a hold expires unless another notice renews it.
+//! Invariant: a throttle expires unless another notice renews it.
 
 use super::{Feeders, Outboxes, Router, Sender};
 use crate::lanes::Pause;
@@ -19,7 +19,8 @@ use trunkline_base::subject::{matches, tokens};
 pub struct HoldNotice {
     pub account: AccountId,
     pub pattern: Box<[u8]>,
-    /// The bytes that the publishers may send before they are held again. `None` ends the hold.
+    /// The bytes that the publishers may send before they are throttled again. `None` ends the
+    /// throttle.
     pub credit: Option<usize>,
 }
 
@@ -28,7 +29,7 @@ pub struct HoldNotice {
 pub(super) struct RemoteHolds {
     /// Sorted by key.
     all: Vec<RemoteHold>,
-    /// When the last hold expires.
+    /// The latest expiry time of any throttle.
     until: Now,
 }
 
@@ -40,13 +41,14 @@ struct RemoteHold {
     literal: usize,
     credit: usize,
     until: Now,
+    /// The clients that have published beyond the credit.
     feeders: Feeders,
 }
 
-/// Maximum number of holds. Further subjects are not held, so their streams reject messages at
-/// their limits.
+/// Maximum number of throttles. Further subjects are not throttled, so their streams reject
+/// messages at their limits.
 const HOLDS_MAX: usize = 4096;
-/// The number of holds scanned per budget step.
+/// The number of throttles scanned per budget step.
 const HOLDS_PER_STEP: usize = 4;
 
 impl RemoteHold {
@@ -69,7 +71,7 @@ impl RemoteHold {
 }
 
 impl Router {
-    /// Starts, renews or ends a hold.
+    /// Starts, renews or ends a throttle.
     pub fn apply_remote_hold(&mut self, notice: HoldNotice) {
         self.charge(price::LOOK_UP + self.links.holds.all.len() / HOLDS_PER_STEP);
         let holds = &mut self.links.holds;
@@ -89,7 +91,8 @@ impl Router {
         if credit > 0 {
             hold.feeders.release(credit, lift);
         }
-        // Notices with credit arrive far more often than a pause needs renewing.
+        // Notices with credit arrive far more often than a pause needs renewing, so they renew it
+        // only after a quarter of its duration.
         if credit == 0 || hold.until < now.after(duration / 4 * 3) {
             let held = hold.feeders.paused();
             held.for_each(|sender| outboxes.pause(sender, Pause::Held));
@@ -108,8 +111,8 @@ impl RemoteHolds {
         self.all.is_empty()
     }
 
-    /// Counts bytes that a publisher wrote to a link, and pauses it if a stream has requested a
-    /// hold.
+    /// Counts bytes that a publisher wrote to a link, and pauses the publisher if a stream has
+    /// requested a throttle.
     #[cold]
     #[inline(never)]
     pub(super) fn note(
@@ -132,6 +135,8 @@ impl RemoteHolds {
         }
     }
 
+    /// The index of an unexpired throttle that matches `subject`. Looks up each token prefix of the
+    /// subject as a key, starting with the empty one.
     fn find(&self, account: AccountId, subject: &[u8], now: Now) -> Option<usize> {
         let ends = tokens(subject).scan(0, |end, token| {
             *end += token.len() + 1;

@@ -1,10 +1,11 @@
 //! Picks the shard or link for a queue group message that no local member receives. *Hot path.*
 //!
-//! Members in this cluster are preferred, then leaf nodes, then the nearest gateway.
+//! Members in this cluster are preferred, then leaf nodes, then the nearest gateway. A member
+//! behind a leaf node or gateway is called *far*. A *peer* is another shard of this server.
 //!
 //! Invariant: a shard is picked for the members behind a link only if the relay rules allow the
-//! message on that link. Otherwise the message would be redirected, and reach a link in a second
-//! line.
+//! message on that link. Otherwise the message would be redirected, and could be written to one
+//! link twice, in separate protocol lines.
 
 use super::delivery::{Copy, Delivering};
 use super::link_delivery::{FOR_TRUNKLINES_ONLY, from_number};
@@ -115,7 +116,8 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// The first accepting link that is not a gateway, or else the nearest gateway.
+/// The first accepting link that is not a gateway, or else the gateway with the shortest round
+/// trip.
 fn first_or_nearest<'l>(
     links: impl Iterator<Item = (RemoteMember, Option<&'l OpenLink>)>,
 ) -> Option<RemoteMember> {

@@ -1,4 +1,5 @@
-//! The bytes of one send: a copied buffer, with shared tails spliced in. *Hot path.*
+//! The bytes of one send: a copied buffer, with shared tails spliced in. A *tail* is a message's
+//! wire bytes after the subject. *Hot path.*
 
 use bytes::Bytes;
 use trunkline_base::limits::{BATCH_BYTES, BATCH_SPLICES};
@@ -9,8 +10,8 @@ pub struct SendBatch {
     copied: Vec<u8>,
     splices: Vec<Splice>,
     spliced_bytes: usize,
-    /// Whether the batch must be sent unchanged and never enter a lossy backlog, because it may
-    /// start or end in the middle of a message.
+    /// Whether the batch must be sent unchanged and never enter a lossy backlog (one that drops
+    /// messages), because the batch may start or end in the middle of a message.
     pub(super) is_fixed: bool,
 }
 
@@ -89,8 +90,8 @@ impl SendBatch {
         self.insert(tail, false);
     }
 
-    /// Appends a tail that is in a receive buffer. [`SendBatch::keep`] must follow if the batch is
-    /// not sent in this turn.
+    /// Appends a tail that is in a receive buffer. [`SendBatch::copy_borrowed`] must follow if the
+    /// batch is not sent in this pass of the shard's event loop.
     pub(super) fn borrow(&mut self, tail: Bytes) {
         self.insert(tail, true);
     }

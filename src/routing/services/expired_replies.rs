@@ -1,7 +1,8 @@
 //! The reply subjects that recently reached their `response_threshold`. *Off the hot path.*
 //!
 //! A response to an unknown reply subject is usually harmless: it is the second response to a
-//! request that several services received. This set identifies the ones that arrived too late.
+//! request that several services received. This set identifies the responses that instead arrived
+//! too late.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -17,8 +17,8 @@ pub(super) struct ImportPath<'a> {
     pub(super) echo: bool,
     /// Whether the message came from another server.
     pub(super) is_routed: bool,
-    /// `Some` if the message was already delivered in its first account, with whether any
-    /// subscription received it.
+    /// `None` if the message has not been delivered in its first account yet. Otherwise, whether
+    /// any subscription there received it.
     pub(super) delivered: Option<bool>,
     /// Whether the message is a response, or was produced by the server or a stream. No permission
     /// was checked for its subject, so it must not be executed as a request.
@@ -135,10 +135,11 @@ impl<'a> ImportPath<'a> {
 
 impl Crossing<'_> {
     /// The message's headers in the other account, or `None` if they are unchanged. Other servers
-    /// send their trace events to `reply_route`. Without one, they do not trace the message.
+    /// send their trace events to `reply_route`. If `reply_route` is `None`, they do not trace the
+    /// message.
     ///
-    /// A trace destination that was not parsed here must not cross either, because another server
-    /// might parse it and publish to it in the other account.
+    /// A trace destination header is overwritten even if this server does not trace the message,
+    /// because another server might parse the header and publish to it in the other account.
     pub(super) fn headers(&self, block: &[u8], reply_route: Option<&[u8]>) -> Option<Vec<u8>> {
         let destination = reply_route.unwrap_or(DISABLED.as_bytes());
         let changes = self.is_traced || headers::has(block, DESTINATION);

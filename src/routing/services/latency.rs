@@ -25,8 +25,8 @@ pub(super) struct Measured {
     requestor: ClientInfo,
     headers: Headers,
     started: Now,
-    /// The responder, if it is not a client of this shard. Another shard sends it before the
-    /// response. Another server may send it before or after.
+    /// The responder, if it is not a client of this shard. Another shard sends the responder's
+    /// identity before the response. Another server may send it before or after the response.
     pub(super) responder: Option<Responder>,
 }
 
@@ -150,7 +150,7 @@ impl Outcome {
 /// Decides whether to sample a request. Returns the headers to include in its measurement, or
 /// `None` if it is not sampled.
 fn sampled(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Headers> {
-    // nats-server draws from 0 to 99 and compares with "less or equal".
+    // Match nats-server, which draws from 0 to 99 and compares with "less or equal".
     if let Sampling::Percent(percent) = latency.sampling
         && (percent >= 100 || rng.below(100) <= u32::from(percent))
     {
@@ -200,6 +200,8 @@ fn traced(all: &Headers) -> Option<Headers> {
     }
     if let Some(id) = first("B3") {
         let parts: Vec<&str> = id.split('-').collect();
+        // The `B3` header is `trace-span-sampled-parent`, or only the sampling flag. `0` denies
+        // sampling.
         let is_denied = matches!(parts[..], [_, _, "0", ..] | ["0"]);
         return (!is_denied).then(|| only(&|name| name == "B3"));
     }

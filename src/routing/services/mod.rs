@@ -1,6 +1,6 @@
 //! Messages that cross into another account: requests through service imports, and their responses.
-//! *Off the hot path.* The router hands a message over if it matches one of its account's service
-//! imports.
+//! *Off the hot path.* The router passes a message to this module if a service import of the
+//! message's account matches it.
 //!
 //! ```text
 //! importing account       exporting account
@@ -27,9 +27,9 @@
 //! - The publisher's shard takes a request through every account of a chain. Other shards only
 //!   deliver it.
 //! - The requester's shard publishes the response. If the reply's subscriber is on a third shard,
-//!   the response takes a second lane. If too much is blocked on full lanes, it is dropped and
-//!   counted ([`RELAYED_PARCELS_MAX`]). Apart from responses, a shard forwards only messages whose
-//!   picked queue member has left.
+//!   the response takes a second lane (a queue between two shards). If too much is blocked on full
+//!   lanes, the response is dropped and counted ([`RELAYED_PARCELS_MAX`]). Apart from responses, a
+//!   shard forwards only messages whose picked queue member has left.
 //! - A shard announces its response subjects in an account before it sends the first request there.
 //!   The announcement is on every lane before any message, so no response can overtake it.
 //! - A message passes each export once. A chain that returns to the same export ends there.
@@ -93,7 +93,8 @@ pub struct Services {
     pub counters: ServiceCounters,
     /// The pending responses to this shard's requests.
     replies: Replies,
-    /// The reply subject of the last pull that was ended by a singleton export's only response.
+    /// The reply subject of the last pull request that ended early, because its export allows only
+    /// one response.
     cut_pull: Vec<u8>,
     refusals: Recent<Refusals>,
     /// The clients whose JetStream requests may be reported.
@@ -181,8 +182,8 @@ impl Services {
         reached_any
     }
 
-    /// Publishes a message of the server's internal client. All its requests have a reply subject,
-    /// so a message without one is a reply or an event.
+    /// Publishes a message of the server's internal client. All requests of that client have a
+    /// reply subject, so a message without one is a reply or an event.
     #[cold]
     pub fn publish_internal(
         &mut self,
@@ -286,8 +287,8 @@ impl Services {
         reached
     }
 
-    /// Delivers messages from another shard that [`Router::receive`] declined. Returns how many the
-    /// budget allowed.
+    /// Delivers messages from another shard that [`Router::receive`] declined. Returns the number
+    /// of messages processed before the budget ran out.
     #[cold]
     pub fn receive(
         &mut self,
@@ -534,7 +535,8 @@ impl Services {
                 continue;
             }
             let subject = import.subject_here(message.subject);
-            // Other servers get the message in the exporting account, and do the same.
+            // Other servers get the message in the exporting account, and deliver it to their own
+            // importers.
             let scope = Scope::new(importer, Audience::CLIENTS);
             let mut memo = Memo::default();
             if !router.interest.is_heard(scope, &subject, &mut memo) {
@@ -557,7 +559,7 @@ impl Services {
                 Some(journal) if import.allow_trace => {
                     router.publish_here(publisher, message, shared, &mut **journal);
                 }
-                // The message is trace-only.
+                // The message is trace-only, and the import does not allow tracing.
                 Some(journal) if !journal.delivers() => {}
                 _ => {
                     router.publish_here(publisher, message, shared, Unwatched);

@@ -29,9 +29,9 @@ pub enum NamedAccount {
 }
 
 impl NamedAccount {
-    /// Parses a header block. A server appends its header to whatever the client sent, and may
-    /// split those lines differently. So the header is trusted only if its name occurs exactly
-    /// once.
+    /// Parses a header block. A server appends its header to whatever the client sent, and may have
+    /// split the client's lines differently than this parser does. So the header is trusted only if
+    /// its name occurs exactly once.
     pub fn of(block: &[u8]) -> NamedAccount {
         let name = REQUEST_INFO.as_bytes();
         match memchr::memmem::find_iter(block, name).count() {
@@ -48,8 +48,8 @@ impl NamedAccount {
 
 impl Services {
     /// Delivers a request from the system account to the streams of `account`, and registers the
-    /// pending response. It passes through no import there, because the leaf node has already
-    /// applied them. Returns whether it was delivered.
+    /// pending response. The request passes through none of that account's imports, because the
+    /// leaf node has already applied them. Returns whether it was delivered.
     #[cold]
     pub fn request_in_named(
         &mut self,
@@ -80,6 +80,7 @@ impl Services {
         }
         let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::new(system, sender, true, &describe);
+        // `false`: the message is not traced in the other account.
         let crossing = import_path.cross(account, message.subject, Some(message.subject), false);
         let changed = crossing.headers(message.headers(), None);
         let block = changed.as_deref().unwrap_or_else(|| message.headers());

@@ -1,4 +1,5 @@
-//! A bounded map of request state that waits for an event that may never come. *Off the hot path.*
+//! A bounded map of per-request state. Each entry awaits an event, such as a response, that may
+//! never come. *Off the hot path.*
 //!
 //! Invariant: there are two generations, each of at most [`GENERATION_BYTES_MAX`] plus one entry.
 //! When the young one is full, the old one is dropped, so abandoned entries need no timer.
@@ -32,6 +33,7 @@ impl<T> Recent<T> {
 
     /// Inserts a value that owns `bytes` of heap memory.
     pub(super) fn insert(&mut self, account: AccountId, subject: &[u8], value: T, bytes: usize) {
+        // Remove any previous value from both generations.
         self.take(account, subject);
         if self.young_bytes >= GENERATION_BYTES_MAX {
             self.old = std::mem::take(&mut self.young);

@@ -1,12 +1,12 @@
 //! "No responders" for JetStream requests that pass through service imports. *Off the hot path.*
 //!
 //! An account's JetStream subscribes to all its requests and acks. If it lacks the stream or
-//! consumer, it *refuses* the request: it responds with status 503, as if nothing had subscribed.
+//! consumer, it *rejects* the request: it responds with status 503, as if nothing had subscribed.
 //! Through imports, however, a request may reach the JetStream of several accounts, as well as
 //! other subscribers.
 //!
 //! Invariant: the requester gets a single 503, with the subject that it used, and only if every
-//! recipient refused the request. The requester's shard counts the refusals.
+//! recipient rejected the request. The requester's shard counts the rejections.
 
 use super::Services;
 use crate::interest::Scope;
@@ -27,19 +27,20 @@ pub(super) struct Asked {
     pub(super) responders: usize,
 }
 
-/// The refusals of one request.
+/// The rejections of one request.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
-    /// The imports through which refusals came. `None` stands for the account's own JetStream.
+    /// The imports through which rejections came. `None` stands for the account's own JetStream.
     from: Vec<Option<usize>>,
-    /// [`Asked::responders`], once a refusal has come through an import.
+    /// [`RequestOrigin::responders`], once a rejection has come through an import. This is the
+    /// number of rejections to wait for.
     responders: Option<usize>,
 }
 
 impl Services {
     /// Inspects a response that the JetStream in `slot` is about to send to `reply`. Returns `true`
-    /// if it refuses a request that others also received, in which case the caller must not publish
-    /// it.
+    /// if the response rejects a request that other recipients also received. The caller must then
+    /// not publish the response.
     #[inline]
     pub fn intercepts_refusal(
         &mut self,
@@ -66,7 +67,7 @@ impl Services {
         others != OtherResponders::None
     }
 
-    /// Counts a refusal by the JetStream of the requester's own account.
+    /// Counts a rejection by the JetStream of the requester's own account.
     pub(super) fn count_own_refusal(
         &mut self,
         router: &mut Router,
@@ -77,8 +78,8 @@ impl Services {
         self.count_refusal(router, (account, reply), subject, None);
     }
 
-    /// Counts a refusal, which may have come `through` an import. Sends the 503 if it is the last
-    /// one.
+    /// Counts a rejection, which came through an import if `via_import` is set. Sends the 503 once
+    /// every recipient has rejected the request.
     pub(super) fn count_refusal(
         &mut self,
         router: &mut Router,

@@ -58,6 +58,8 @@ struct Half<M> {
     m2: M,
 }
 
+/// The `m2` of a `RemoteHalf` that this server sends, as the responder's server. Times are in
+/// nanoseconds.
 #[derive(Serialize)]
 struct OwnHalf {
     status: u16,
@@ -81,7 +83,7 @@ impl RemoteLatency {
         !self.subject.is_empty()
     }
 
-    /// Holds a request whose response has arrived, until the other half does.
+    /// Holds a request whose response has arrived, until the other server's half arrives.
     pub(super) fn keep(
         &mut self,
         account: AccountId,
@@ -121,6 +123,7 @@ impl Services {
     /// Forwards another server's half to the requester's shard. Ignores an invalid one.
     #[cold]
     pub fn handle_remote_half(&mut self, router: &mut Router, json: &[u8]) {
+        // An oversized half is replaced by empty input, which fails to parse below.
         let json = if json.len() <= HALF_BYTES_MAX {
             json
         } else {
@@ -151,6 +154,7 @@ impl Services {
         let mut peers = router
             .interest
             .peers_for(Scope::published(account), subject);
+        // Without a service time, the responder is a client of this server.
         if responder.service.is_none() {
             peers = peers.union(router.links.other_shards_with(LinkKind::GatewayIn));
         }

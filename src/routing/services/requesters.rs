@@ -28,7 +28,8 @@ impl Services {
         requester: Requester,
     ) {
         let steps = price::LOOK_UP + bytes_of(&requester.info) / price::HEADER_BYTES;
-        // In a cluster, the API subscribes as a queue group.
+        // In a cluster, the API subscribes as a queue group, so notify every shard that might be
+        // picked.
         for peer in router
             .interest
             .possible_peers_for(Scope::published(account), subject)

@@ -58,6 +58,8 @@ impl Services {
         if passed.contains(&import.export) || passed.len() >= IMPORT_CHAIN_MAX {
             return false;
         }
+        // If a hub sent this request to several servers, only the chosen one passes it through a
+        // JetStream API import.
         let turn = router.links.api_turn();
         let needs_turn =
             turn != ApiTurn::Alone && passed.is_empty() && import.is_of_jetstream_api();
@@ -66,7 +68,8 @@ impl Services {
         }
         let asks_server = import.from == accounts.system() && subject.starts_with(SYSTEM_PREFIX);
         if asks_server && is_ack(message.reply()) {
-            // An ack subject is not rewritten, so this would look like an operator's request.
+            // An ack subject is not rewritten, so a request with one as its reply subject would
+            // look like an operator's request.
             return false;
         }
         let bytes = message.tail.len() + subject.len();
@@ -81,7 +84,7 @@ impl Services {
         let subject = self.mapped(router, import.from, subject);
         let there = subject.as_deref().unwrap_or_default();
         if import.from == accounts.system() && is_for_asset(there) {
-            // Streams and consumers subscribe to these in their own account.
+            // Streams and consumers subscribe to such subjects in their own account.
             return false;
         }
         let awaited = self.await_response(router, importer, number, there, message, import_path);
@@ -91,7 +94,7 @@ impl Services {
         let reply = match awaited {
             Some(key) => self.replies.subject(key),
             // An ack subject identifies its message, so it is kept unchanged in all accounts. The
-            // operator imports the service `$JS.ACK.>` for it.
+            // operator imports the service `$JS.ACK.>` so that acks can cross accounts.
             None if is_ack(message.reply()) => message.reply().to_vec(),
             None => Vec::new(),
         };
@@ -142,6 +145,8 @@ impl Services {
         (import_path.requester, import_path.shares_requester) = before;
         let is_delivered = crossing.is_delivered;
         import_path.end_crossing(crossing);
+        // No response will come, so remove the pending entry. Report a failure only if there was no
+        // service.
         if (!reached || !is_delivered)
             && let Some(awaited) = self.replies.take(import.from, &reply)
             && !reached
@@ -264,7 +269,8 @@ pub fn is_for_jetstream(subject: &[u8]) -> bool {
 }
 
 /// Whether a server may execute a message to this subject. Clients choose where replies, deliveries
-/// and trace events go, so the server never sends one of those to such a subject.
+/// and trace events go, so the server never sends a reply, delivery or trace event to a subject for
+/// which this returns `true`.
 pub fn is_server_request(subject: &[u8]) -> bool {
     const PREFIXES: [&[u8]; 3] = [b"$SYS.REQ.", b"$SYS.DEBUG.", b"$TRUNKLINE."];
     subject.starts_with(b"$")
@@ -318,7 +324,7 @@ fn introduce(
         requester.reply = String::from_utf8_lossy(reply).into_owned();
     }
     if !is_first {
-        // A later hop is made on behalf of the account that made the first one.
+        // A later hop is made on behalf of the account that made the first hop.
         accounts.name(importer).clone_into(&mut requester.service);
     }
     if !shares && (for_system || !is_first && import.share) {

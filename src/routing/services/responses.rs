@@ -20,8 +20,9 @@ use trunkline_protocols::protocol::reply::unanswered_subject;
 use trunkline_protocols::protocol::route::delivery::is_ack;
 
 impl Services {
-    /// Sends other shards the identity of the next response's publisher, because the requester's
-    /// shard measures the service. [`Services::handle_responder`] handles it there.
+    /// Sends other shards the identity of the client that is about to publish a response. The
+    /// requester's shard needs it for the latency measurement, and receives it in
+    /// [`Services::handle_responder`].
     #[cold]
     pub fn introduce_responder(
         &mut self,
@@ -37,7 +38,8 @@ impl Services {
         self.broadcast_responder(router, account, subject, responder);
     }
 
-    /// Handles a responder's identity, or the report that an account's JetStream refused a request.
+    /// Handles a responder's identity, or the report that an account's JetStream rejected a
+    /// request.
     pub fn handle_responder(
         &mut self,
         router: &mut Router,
@@ -52,7 +54,8 @@ impl Services {
         }
     }
 
-    /// Handles a response received on a lane. This shard knows only its publisher's account.
+    /// Handles a response that another shard forwarded. Of its publisher, this shard knows only the
+    /// account.
     #[cold]
     pub(super) fn respond_from_lane(
         &mut self,
@@ -190,6 +193,7 @@ impl Services {
         } else {
             None
         };
+        // `false`: the response is not traced in the requester's account.
         let crossing = import_path.cross(importer, message.subject, to.as_deref(), false);
         let mut tail = Vec::new();
         let mut moved = *message;
@@ -240,7 +244,7 @@ impl Services {
     }
 
     /// Publishes the measurement of a request whose response has arrived. If the responder is on
-    /// another server, that server's half may still be missing.
+    /// another server, that server's half of the measurement may still be missing.
     fn end_measurement(
         &mut self,
         router: &mut Router,
@@ -263,8 +267,8 @@ impl Services {
         self.report(router, exporter, &measured, &outcome);
     }
 
-    /// Whether a message received on one lane may be forwarded on another. Counts it as dropped if
-    /// not.
+    /// Whether a message received from one shard may be forwarded to another. Counts it as dropped
+    /// if not.
     fn admit_relay(&mut self, router: &Router) -> bool {
         let may = router.lanes.waiting() <= RELAYED_PARCELS_MAX;
         self.counters.responses_congested += u64::from(!may);

@@ -1,7 +1,7 @@
 //! Rate limits on accounts' requests to the server's own services. *Off the hot path.*
 //!
-//! One connection serves all these requests. The quota reserves capacity on it for the system
-//! account's requests, however busy the machine is.
+//! One connection serves all these requests. The quota reserves capacity on that connection for the
+//! system account's requests, however busy the machine is.
 //!
 //! Invariants
 //! - There is a quota for each account, and one for all accounts together. Both are byte rates with
@@ -74,6 +74,7 @@ impl Allowance {
         }
     }
 
+    /// `bytes_max` is both the bucket's capacity and its refill rate per second.
     fn refill(&mut self, bytes_max: u64, now: Now) {
         let micros = u64::try_from(now.since(self.at).as_micros()).unwrap_or(u64::MAX);
         let earned = bytes_max.saturating_mul(micros) / 1_000_000;

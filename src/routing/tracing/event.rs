@@ -116,10 +116,11 @@ impl TraceStep<'_> {
 
 /// Renders the event for a message of `size` bytes. `steps` was written by [`TraceStep::write`].
 ///
-/// `hops` is the number of other servers that will send an event because of this one.
+/// `hops` is the number of other servers that will send an event because this server forwarded the
+/// message to them.
 ///
-/// `omitted` is the number of missing steps. nats-server has no such field, because it has no
-/// limit. Readers ignore unknown fields.
+/// `omitted` is the number of missing steps. nats-server has no such field, because it does not
+/// limit the size of an event. Readers ignore unknown fields.
 pub(super) fn render(
     server: &EventServer<'_>,
     header: &BTreeMap<String, Vec<String>>,

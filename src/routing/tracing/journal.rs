@@ -4,6 +4,8 @@
 //! subscriptions immediately afterwards, while they all still exist. Connection names are added
 //! when the journal is rendered.
 //!
+//! The journal also holds a share of the trace's *weight*. Each copy of the message takes part of
+//! it, and each report returns its part. The trace is complete when the whole weight is back.
 //! Invariant: the records and their JSON each take at most [`TRACE_PART_BYTES_MAX`] plus one step.
 //! The journal counts the steps that do not fit.
 
@@ -137,7 +139,7 @@ impl Watch for &mut Journal {
             Some(ticket) => {
                 lanes.send_traced(to, ticket, copy.uniform, copy.shared, copy.routing, picks);
             }
-            // The copy is delivered, but its steps are not reported.
+            // No weight is left. The copy is delivered, but its steps are not reported.
             None if self.delivers() => {
                 lanes.send(to, copy.uniform, copy.shared, copy.routing, picks);
             }
@@ -164,6 +166,7 @@ impl Watch for &mut Journal {
             });
             let origin = self.origin;
             if !deliver(Some(StreamTicket { origin, ticket })) {
+                // The message was not queued, so no report will come. Take the share back.
                 self.ticket.weight += ticket.weight;
                 return;
             }
@@ -184,7 +187,7 @@ impl Watch for &mut Journal {
         match headers {
             Some(headers) => Onward::With(headers),
             None if self.delivers() => Onward::Unchanged,
-            // The other server would deliver the trace-only message.
+            // The other server would not trace it, and so would deliver the trace-only message.
             None => Onward::Nothing,
         }
     }
@@ -338,7 +341,7 @@ impl Journal {
         })
     }
 
-    /// Renders the entries as JSON. `connection` describes the connection in a slot.
+    /// Renders the entries as JSON. `describe_connection` describes the connection in a slot.
     pub(super) fn write(
         &self,
         accounts: &Accounts,

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! publisher's shard                              another shard
-//!   begin: a Trace of weight 2^31
+//!   start: a Trace of weight 2^31
 //!   publish, with a Journal ─── Ticket ───────►  receive, with a Journal
 //!   write_up: steps into the Trace  ◄─ Report ─  write_up
 //!   the whole weight is back: the event
@@ -85,11 +85,12 @@ pub struct Traces {
     wall: WallClock,
     /// Incomplete traces of messages that were published on this shard.
     waiting: Slab<Trace>,
-    /// Memory used by `waiting`.
+    /// Memory used by `pending`.
     bytes: usize,
     /// The journal of the message that is being published.
     journal: Option<Journal>,
-    /// This turn's journals that have not been rendered yet.
+    /// The journals of this turn (one pass of the shard's event loop) that have not been rendered
+    /// yet.
     journals: Vec<Journal>,
     /// The server-wide event sequence, shared by all threads.
     events: Sequence,
@@ -257,9 +258,9 @@ impl Traces {
         std::mem::take(&mut self.journals)
     }
 
-    /// Renders a journal, and reports its steps to the publisher's shard. Returns the event if that
-    /// is this shard and the trace is now complete. `connection` describes the connection in a
-    /// slot.
+    /// Renders a journal, and reports its steps to the publisher's shard. Returns the event if this
+    /// shard is the publisher's, and the trace is now complete. `connection` describes the
+    /// connection in a slot.
     #[cold]
     pub fn render_journal(
         &mut self,
@@ -290,7 +291,8 @@ impl Traces {
         };
         trace.weight -= report.weight;
         let is_whole = trace.weight == 0;
-        // The last report is exempt from the limit, because its steps are not kept waiting.
+        // The last report is exempt from the limit, because the trace is removed immediately
+        // afterwards.
         let may_wait = is_whole || self.bytes + report.steps.len() <= TRACES_WAITING_BYTES_MAX;
         self.bytes += trace.hear(&report, may_wait);
         if !is_whole {

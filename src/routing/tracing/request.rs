@@ -23,7 +23,8 @@ pub use trunkline_protocols::events::trace::{DESTINATION, DISABLED};
 /// A request to trace a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceRequest {
-    /// The subject of the event; `None` if the account decides.
+    /// The subject of the event. `None` if only a trace context requests the trace, in which case
+    /// the account's settings give the subject.
     pub destination: Option<Vec<u8>>,
     /// The headers, as the event shows them.
     pub headers: BTreeMap<String, Vec<String>>,
@@ -38,7 +39,8 @@ const FIRST_LINE: &[u8] = b"NATS/1.0\r\n";
 
 impl TraceRequest {
     /// A fast check of whether a header block may request a trace. It has false positives, but no
-    /// false negatives. `has_context` says whether the account wants events for trace contexts.
+    /// false negatives. `account_wants_context` says whether the account wants events for trace
+    /// contexts.
     #[inline]
     pub fn may_be_in(block: &[u8], has_context: bool) -> bool {
         static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DESTINATION));
@@ -77,7 +79,8 @@ impl TraceRequest {
         self.destination.is_some() && matches!(asked.as_deref(), Some("1" | "true" | "on"))
     }
 
-    /// A header used by early versions of nats-server. A message that has it is not traced.
+    /// The value of `Nats-Trace-Origin-Account`, a header used by early versions of nats-server.
+    /// The caller does not trace a message that has it.
     pub fn origin_account(&self) -> Option<&str> {
         self.first(ORIGIN_ACCOUNT)
     }
@@ -92,7 +95,8 @@ impl TraceRequest {
     }
 }
 
-/// Whether only the server may publish to a subject. `is_system` is set for the system account.
+/// Whether only the server may publish to a subject. `is_system` is set for the system account,
+/// which may publish to `$NRG.` subjects other than those for replication.
 pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
     subject.starts_with(b"_GR_.")
         || subject.starts_with(b"$GR.")
@@ -120,8 +124,9 @@ pub(super) fn hop_behind(block: &[u8], number: u64, is_accepted_leaf: bool) -> S
 /// The headers to send to the server behind the link `hop`. Returns `None` if they would not
 /// request a trace there.
 ///
-/// The new header is prepended, and no line is removed. Otherwise, given malformed headers, the
-/// other server could find a different destination than the one that this server checked.
+/// The new header is prepended, and no line is removed. Removing a line could change how malformed
+/// headers are parsed, so that the other server finds a different destination than the one that
+/// this server checked.
 pub(super) fn with_hop(block: &[u8], hop: &str) -> Option<Vec<u8>> {
     let rest = block.strip_prefix(FIRST_LINE)?;
     let destination = entries(rest).find(|(name, _)| *name == DESTINATION.as_bytes());

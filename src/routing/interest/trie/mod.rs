@@ -1,10 +1,12 @@
 //! A token trie of wildcard patterns. *Off the hot path*: used only on a cache miss.
 //!
 //! Unlike the other pattern tries, this one bounds the cost of a walk when a pattern is added,
-//! because a publish cannot be rejected on account of other clients' subscriptions.
+//! because the cost cannot be limited later: a publish must not be rejected on account of other
+//! clients' subscriptions.
 //!
 //! All edges are in one hash table keyed by (parent, token). A node therefore takes its token plus
-//! a few words, however many children it has. Each layer that has patterns has a root.
+//! a few words, however many children it has. Each layer (one account's patterns for one kind of
+//! recipient) has a root while it has patterns.
 //!
 //! Walks are breadth-first. So there is no recursion, each token is hashed once, and the cache
 //! misses at one depth overlap.
@@ -67,6 +69,8 @@ enum Literals {
 }
 
 /// The state of a walk, reused to avoid allocation.
+///
+/// `current` holds the nodes at the depth being visited, and `next` those at the following depth.
 #[derive(Debug, Default)]
 pub(super) struct Walk {
     now: Vec<u32>,
@@ -220,7 +224,7 @@ impl Trie {
             at = self.nodes.insert(Node::new(NONE, b"", 1));
             self.set_root(layer, at);
         }
-        // The first node that is new, and where it was added.
+        // For the first new node: its parent, whether it is a `*`, and its `visits`.
         let mut added = None;
         for (index, token) in pattern.tokens().take(depth).enumerate() {
             let hash = self.token_hash(token);
@@ -437,7 +441,7 @@ impl Trie {
                 let hash = edge_hash(parent, self.token_hash(node.token.as_slice()));
                 self.edges.remove(hash, at);
             }
-            // A parent that is removed too needs no new `visits`.
+            // If the parent is about to be removed too, its `visits` need no update.
             let alone = &self.nodes[parent];
             let here = alone.here;
             let rest = alone.rest;

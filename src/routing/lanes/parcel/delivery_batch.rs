@@ -1,4 +1,5 @@
-//! Packing the messages of a delivery batch (`router::delivery_batch`). *Hot path.*
+//! Packs the messages of a delivery batch (messages that a stream sends in one go, see
+//! `router::delivery_batch`) into a parcel for another shard. *Hot path.*
 
 use super::head::{HEAD, MessageHead};
 use super::{IN_DELIVERY_BATCH, Parcel, Routing, narrow};
@@ -6,8 +7,9 @@ use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::tail::Tail;
 
 impl Parcel {
-    /// Writes a message into the parcel. An absent `shown` is encoded as empty, which no subject
-    /// is.
+    /// Writes a message into the parcel. `shown_subject` is the subject that subscribers see, if it
+    /// differs from the routing subject. `None` is encoded as an empty string, which is never a
+    /// valid subject.
     #[inline]
     pub(in crate::lanes) fn put_in_delivery_batch(
         &mut self,
@@ -25,6 +27,8 @@ impl Parcel {
             packed.extend_from_slice(shown);
         }
         let head_at = packed.len();
+        // Reserve space for the head. It holds the tail's lengths, so it is filled in after the
+        // tail has been written.
         packed.extend_from_slice(&[0; HEAD]);
         packed.extend_from_slice(subject);
         let tail_at = packed.len();

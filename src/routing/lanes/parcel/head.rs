@@ -1,7 +1,9 @@
-//! The header of packed messages, which precedes their subject and tails. *Hot path.*
+//! The *head* of a run of messages that are packed for another shard. *Hot path.* It is followed by
+//! their subject, their *tails* (each message's bytes after the subject), and the *picks* (the
+//! names of the queue groups for which the other shard chooses a member).
 //!
-//! It has a fixed size and is written with one copy. It is kept short, because many payloads are
-//! only a few bytes. Integers are little-endian.
+//! The head has a fixed size and is written with one copy. It is kept short, because many payloads
+//! are only a few bytes. Integers are little-endian.
 //!
 //! ```text
 //! offset  size  field
@@ -9,14 +11,14 @@
 //!      1     1  flags: PLAIN, ECHO, SHARED, then the audience
 //!      2     1  hops
 //!      3     1  publisher's shard
-//!      4     2  picks
+//!      4     2  pick_count
 //!      6     2  subject_len
-//!      8     2  lengths_len
+//!      8     2  size_fields_len
 //!     10     2  reply_len
 //!     12     4  header_len, or NO_HEADERS
 //!     16     4  tail_len
 //!     20     4  publisher's slot
-//!     24     4  publisher's reuse counter
+//!     24     4  publisher's generation
 //!     28     4  count (low COUNT_BITS bits), then the account
 //! ```
 
@@ -30,9 +32,9 @@ pub(super) struct MessageHead {
     pub(super) hops: u8,
     pub(super) picks: u16,
     pub(super) subject_len: u16,
-    /// The length of the control line after the reply subject. Stored separately from `reply_len`,
-    /// because their sum may exceed the control line limit: a header added by the server makes the
-    /// length fields longer.
+    /// The length of the control line after the reply subject, which holds the size fields. Stored
+    /// separately from `reply_len`, because their sum may not fit in a `u16`: a NATS header added
+    /// by the server makes the size fields longer.
     pub(super) lengths_len: u16,
     pub(super) reply_len: u16,
     header_len: u32,
@@ -42,20 +44,25 @@ pub(super) struct MessageHead {
     pub(super) publisher: Sender,
 }
 
+/// Flag: plain (non-queue) subscriptions receive the messages.
 pub(super) const PLAIN: u8 = 1;
+/// Flag: the publisher's own subscriptions receive the messages.
 pub(super) const ECHO: u8 = 2;
+/// Flag: the tail is in a shared buffer instead of in the parcel.
 pub(super) const SHARED: u8 = 4;
-/// The bit position of the audience within the flags.
+/// The bit position of the audience (the kinds of recipient that may get the messages) within the
+/// flags.
 const AUDIENCE_AT: u32 = 3;
 
 pub(super) const NO_HEADERS: u32 = u32::MAX;
 
-/// Maximum number of messages under one header. Longer runs are split. The count shares 32 bits
-/// with the account.
+/// Maximum number of messages under one head. Longer runs are split. The count shares 32 bits with
+/// the account.
 pub(super) const COUNT_MAX: usize = (1 << COUNT_BITS) - 1;
 const COUNT_BITS: u32 = u32::BITS - AccountId::BITS;
 
-/// Maximum number of queue picks per packed message. Further picks go with copies of the message.
+/// Maximum number of queue picks per packed message. For further picks, the message is packed
+/// again.
 pub(super) const PICKS_MAX: usize = u16::MAX as usize;
 
 pub(super) const HEAD: usize = 32;
@@ -130,9 +137,11 @@ impl MessageHead {
         packed
     }
 
-    /// Decodes a header whose first byte, the item kind, has already been consumed.
+    /// Decodes a head whose first byte, the item kind, has already been consumed.
     #[inline]
     pub(super) fn unpack(packed: &[u8; HEAD - 1]) -> MessageHead {
+        // The closures take offsets from the layout above. `packed` lacks byte 0, so each index is
+        // one less than its offset.
         let two = |at: usize| u16::from_le_bytes([packed[at - 1], packed[at]]);
         let four = |at: usize| u32::from(two(at)) | (u32::from(two(at + 2)) << 16);
         MessageHead {

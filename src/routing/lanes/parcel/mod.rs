@@ -15,7 +15,7 @@
 //! | `HostMessage` | a value for an account's streams | see below |
 //! | `Shown` | a message that is delivered with another subject | see below |
 //! | `InDeliveryBatch` | a message that probably has the previous recipient | see below |
-//! | `Passing` | context from a link's protocol lines for the next messages | see below |
+//! | `Context` | context from a link's protocol lines for the next messages | see below |
 //!
 //! A parcel can only be lost together with its shard, and a dead shard ends the process.
 //!
@@ -47,7 +47,7 @@ pub use unpacking::{Items, Left};
 #[derive(Debug, Default)]
 pub struct Parcel {
     packed: Vec<u8>,
-    /// Tails of large messages, which are shared and not copied.
+    /// Tails (the bytes after the subject) of large messages, which are shared and not copied.
     shared: Vec<Bytes>,
     shared_bytes: usize,
     /// The values of the `HostMessage` items, until they are taken.
@@ -62,7 +62,8 @@ pub enum Item<'a> {
     Messages(Carried<'a>),
     PublishBatch(ForwardedPublishBatch<'a>),
     /// Identifies the publisher of the next item, which is the response to a request with latency
-    /// tracking. Alternatively, reports that the account's JetStream does not respond to a request.
+    /// tracking. The same item is also used to report that the account's JetStream has no responder
+    /// for a request.
     Responder {
         account: AccountId,
         subject: &'a [u8],
@@ -116,7 +117,7 @@ pub struct Report<'a> {
 pub struct Carried<'a> {
     pub uniform: UniformBatch<'a>,
     pub scope: Scope,
-    /// The tail as a shared buffer, if it is large. The uniform batch has one message then.
+    /// The tail as a shared buffer, if it is large. In that case `uniform` holds a single message.
     pub shared: Option<&'a Bytes>,
     /// Identifies the publisher, so that it can be paused.
     pub publisher: Sender,
@@ -126,6 +127,8 @@ pub struct Carried<'a> {
     pub echo: bool,
     /// How often the messages were redirected because the picked member had left.
     pub hops: u8,
+    /// The packed names of the picked queue groups: those for which the receiving shard chooses a
+    /// member.
     picks: &'a [u8],
 }
 
@@ -155,7 +158,8 @@ pub enum Pause {
     Short,
     /// The consumer is near its limit. The value is the pause in milliseconds.
     Stall(u8),
-    /// The shard of the publisher's consumers is behind on sending, or a sink's queue is too long.
+    /// The shard of the publisher's consumers is behind on sending, or the queue of a socketless
+    /// session is too long.
     Long,
     /// A stream is behind. Only [`Pause::Lifted`] ends this pause early, not a consumer that has
     /// drained.

@@ -1,4 +1,4 @@
-//! Packing items into a parcel. *Hot path.*
+//! Packs items into a parcel (a batch for another shard). *Hot path.*
 
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
@@ -33,7 +33,9 @@ impl Parcel {
         self.packed[at..][..size_of::<u32>()].copy_from_slice(&weight.to_le_bytes());
     }
 
-    /// Packs messages. `picks` names the queue groups for which the other shard chooses a member.
+    /// Packs messages that differ only in their payloads. `shared` is the tail of a single large
+    /// message, which is shared instead of copied. `picks` names the queue groups for which the
+    /// other shard chooses a member.
     #[inline]
     pub fn put_messages<'p>(
         &mut self,
@@ -92,6 +94,7 @@ impl Parcel {
     ) {
         let mut picks = picks.peekable();
         if picks.peek().is_some() {
+            // The first copy already reaches the plain subscriptions.
             let routing = Routing {
                 plain: false,
                 ..routing
@@ -164,8 +167,9 @@ impl Parcel {
         self.put_number(ticket.weight);
         self.put_number(ticket.account.0);
         self.packed.push(u8::from(ticket.only));
-        // A copy for further picks has no ticket. If the message is only traced, there must be no
-        // copy, because it would be delivered.
+        // Picks beyond `PICKS_MAX` need a second copy of the message, which has no trace ticket.
+        // For a trace-only message that copy would really be delivered, so the picks are capped
+        // instead.
         let picks_max = if ticket.only { PICKS_MAX } else { usize::MAX };
         self.put_messages(uniform, shared, routing, picks.take(picks_max));
     }
@@ -181,8 +185,8 @@ impl Parcel {
     ) {
         self.packed.push(SHOWN);
         self.put_bytes(shown);
-        // Cap the picks, because a copy for further picks would be delivered with the routing
-        // subject.
+        // Cap the picks, because the second copy that further picks need would be delivered with
+        // the routing subject instead of `shown_subject`.
         self.put_messages(uniform, shared, routing, picks.take(PICKS_MAX));
     }
 

@@ -1,5 +1,6 @@
-//! A publish batch in transit to another shard. Its bytes and its offsets are each packed with one
-//! copy. *Hot path* of streams.
+//! A publish batch (consecutive publishes of one connection that are routed together) in transit to
+//! another shard. Its bytes and its offset table are each packed with a single `memcpy`. *Hot path*
+//! of streams.
 
 use super::{Carried, Sender};
 use crate::interest::Scope;

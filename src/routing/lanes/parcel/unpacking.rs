@@ -1,4 +1,4 @@
-//! Unpacking the items of a parcel. *Hot path.*
+//! Unpacks the items of a parcel (a batch from another shard). *Hot path.*
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
@@ -181,7 +181,8 @@ impl<'a> Items<'a> {
         Some((self.take_shown(), self.take_messages()))
     }
 
-    /// Consumes the displayed subject of a delivery batch message, and the item kind byte after it.
+    /// Consumes the subject that subscribers see for a delivery batch message, and the item kind
+    /// byte after it.
     #[inline(always)]
     fn take_shown(&mut self) -> Option<&'a [u8]> {
         let shown = self.take_bytes();
@@ -204,6 +205,8 @@ impl<'a> Items<'a> {
         }
     }
 
+    /// A wrapper for the less common item kinds, so that `take_messages` is not inlined into each
+    /// of them.
     #[inline(never)]
     fn take_special_message(&mut self) -> Carried<'a> {
         self.take_messages()
@@ -233,6 +236,7 @@ impl<'a> Items<'a> {
             reply_len: u32::from(head.reply_len),
             header_len: head.header_len(),
         };
+        // Skip over the queue group names, and keep them as one slice.
         let picks = self.left;
         for _ in 0..head.picks {
             self.take_bytes();

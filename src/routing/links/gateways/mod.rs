@@ -1,13 +1,13 @@
 //! Gateway connections to other clusters: dialling, gossip and admission. *Control path.*
 //!
 //! The wire protocol is nats-server's (`gateway.go`). Each server dials one server in every other
-//! cluster. It discovers further clusters from their inbound connections, from the servers that it
-//! dialled, and over its routes.
+//! cluster. A server discovers further clusters in three ways: from their inbound connections, from
+//! the servers that it dialled, and over its routes.
 //!
 //! Invariants
 //! - Each other cluster has at most one dial in flight or one outbound link.
-//! - A configured cluster is retried forever. A discovered one is dropped when its dials fail and
-//!   it has no inbound link to this server.
+//! - A configured cluster is retried forever. A discovered cluster is dropped when its dials fail
+//!   and it has no inbound link to this server.
 
 use super::dials::between;
 use super::link::{EdgeInfo, FIRST_GATEWAY_NUMBER, Link, LinkCloseReason, LinkInfo};
@@ -148,7 +148,8 @@ impl Gateways {
     pub fn update_neighbours(&mut self, neighbours: Neighbours) {
         let has_other_urls = neighbours.gateway_urls != self.neighbours.gateway_urls;
         for name in neighbours.names.difference(&self.neighbours.names) {
-            // The link predates that server, so its handshake could not detect the duplicate name.
+            // A gateway link that is older than this new neighbour could not detect the duplicate
+            // name in its handshake, so check now.
             let is_dialled =
                 |one: &OtherCluster| one.retries.link().is_some() && one.server_name == *name;
             let has_dialled = |one: &Inbound| one.server_name == *name;
@@ -169,7 +170,8 @@ impl Gateways {
         self.is_lame_duck = true;
     }
 
-    /// The driver must hand a new link to its shard before it takes the effects.
+    /// Takes the pending effects. The caller must hand a new link to its shard before it takes the
+    /// effects.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
@@ -297,7 +299,8 @@ impl Gateways {
             ));
         }
         self.check(info)?;
-        // The server must have lost its previous link, although this side has not noticed yet.
+        // Close any earlier link from the same server. That server must have lost it, although this
+        // side has not noticed yet.
         self.close_inbound(LinkCloseReason::Replaced, |old| {
             old.server_id == info.server_id
         });
@@ -424,6 +427,7 @@ impl Gateways {
         let options = &self.setup.options;
         for cluster in self.clusters.values_mut() {
             let before = std::mem::take(&mut cluster.configured);
+            // If no URLs were discovered, keep the previously configured ones as discovered URLs.
             cluster.learnt = Some(std::mem::take(&mut cluster.learnt))
                 .filter(|learnt| !learnt.is_empty())
                 .unwrap_or(before);
@@ -468,6 +472,7 @@ impl Gateways {
     fn check(&self, info: &RouteInfo) -> Result<(), String> {
         let name = &info.server_name;
         let version = &info.version;
+        // `gateway_iom` advertises interest-only mode, which is required.
         if !info.gateway_iom {
             Err(format!(
                 "Remote server has version {version:.32?}: gateways need nats-server 2.9 or later"

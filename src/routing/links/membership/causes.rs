@@ -1,5 +1,5 @@
-//! Diagnostics for an incomplete mesh: departed servers, failing routes, and duplicate server
-//! names. *Control path*, for monitoring.
+//! Diagnostics for a cluster whose routes are incomplete: departed servers, failing routes, and
+//! duplicate server names. *Control path*, for monitoring.
 
 use super::{Membership, Refusal, Remote};
 use crate::links::dials::{DialFailure, Target};
@@ -46,8 +46,8 @@ pub struct DuplicateName {
     pub name: String,
     /// Their route addresses, excluding this server's.
     pub addresses: Vec<String>,
-    /// For this server's own name, the time of the last handshake that revealed the duplicate.
-    /// There is no link to signal when the other server is gone.
+    /// For this server's own name, the time of the last handshake that revealed the duplicate. Such
+    /// a server gets no link, so nothing signals when it is gone.
     pub met_at: Option<Now>,
 }
 
@@ -73,6 +73,7 @@ impl Causes {
             id: info.server_id.clone(),
             address: address_of(info),
             at: now,
+            // `ldm` is set if the server announced lame duck mode.
             reason: match (info.ldm, remote.was_silent) {
                 (true, _) => "it has shut down in lame duck mode",
                 (_, true) => "it has stopped responding",
@@ -81,8 +82,8 @@ impl Causes {
         });
     }
 
-    /// Clears the history of a server that got a link. It may be a former namesake that was
-    /// renamed.
+    /// Clears the history of a server that got a link. That includes name clashes on its port,
+    /// because it may have had this server's name until it was renamed.
     pub(super) fn note_link(&mut self, info: &RouteInfo) {
         self.departures.retain(|one| one.name != info.server_name);
         let port = format!(":{}", info.port);
@@ -120,7 +121,8 @@ impl Membership {
             return;
         }
         let namesakes = &mut self.causes.namesakes;
-        // The other server gets a new ID on every restart.
+        // Replace any entry with this address, because the other server gets a new ID on every
+        // restart.
         namesakes.retain(|_, (known, _)| *known != address);
         if namesakes.len() == REMEMBERED_MAX {
             namesakes.pop_first();
@@ -132,7 +134,8 @@ impl Membership {
         let mut by_name: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for Remote { info, .. } in self.remotes.values() {
             let addresses = by_name.entry(&info.server_name).or_default();
-            // A restarted server's old links may linger for a while.
+            // Count each address once, because a restarted server's old links may linger for a
+            // while.
             let address = address_of(info);
             if !addresses.contains(&address) {
                 addresses.push(address);

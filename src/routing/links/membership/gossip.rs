@@ -1,4 +1,5 @@
-//! Route gossip: announces servers to the remotes, and discovers servers from them. *Control path.*
+//! Route gossip: announces servers to the remotes (the other servers of the cluster), and discovers
+//! servers from them. *Control path.*
 
 use super::{Effect, Membership};
 use crate::links::dials::Origin;
@@ -8,8 +9,8 @@ use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_protocols::protocol::route::greeting::{GossipMode, RouteInfo};
 
 impl Membership {
-    /// Announces a server to the other remotes. nats-server dials a pinned account's route only
-    /// after gossip about that account's link.
+    /// Announces a server to the other remotes. nats-server dials the dedicated route of a pinned
+    /// account only after gossip that names that account, so the announcement includes the `slot`.
     pub(super) fn gossip(&mut self, about: &RouteInfo, slot: &RouteSlot, origin: Origin) {
         let is_old_news = matches!(origin, Origin::Gossip(mode) if mode != GossipMode::Override);
         if is_old_news || about.gossip_mode == GossipMode::Disabled {
@@ -27,6 +28,8 @@ impl Membership {
             let Some(first) = remote.links.values().next().filter(|_| is_told) else {
                 continue;
             };
+            // The mode controls whether the connection that the remote then makes to the announced
+            // server is gossiped in turn.
             news.gossip_mode = match origin {
                 Origin::Configured => GossipMode::Override,
                 Origin::Accepted if self.dials.is_configured(server) => GossipMode::Override,

@@ -1,5 +1,6 @@
-//! Route handshakes: decides whether another server gets a link, and registers the link. *Control
-//! path.*
+//! Route handshakes: decides whether another server gets a link (one route connection), and
+//! registers the link. Each link fills a *slot*: a position in the route pool, or a pinned account.
+//! *Control path.*
 
 use super::{Effect, Established, Membership, REMOTES_MAX, REPLACEABLE_AFTER, Remote};
 use crate::auth::ServerCredentials;
@@ -62,7 +63,8 @@ impl Membership {
         if self.presence_of(&info.server_id) == Presence::All {
             return Err(DialFailure::NotNeeded);
         }
-        // In this case, the other server adopts this server's cluster name when it reads `CONNECT`.
+        // If the other server's cluster name is generated and loses to this server's, it adopts
+        // this server's name when it reads `CONNECT`.
         let own = &self.setup.own;
         let gives_way =
             info.cluster_dynamic && (!own.cluster_dynamic || info.cluster < own.cluster);
@@ -178,6 +180,8 @@ impl Membership {
         if taken.is_some_and(|old| now.since(old.since) < REPLACEABLE_AFTER) {
             return Err(Refusal::Duplicate);
         }
+        // Both servers are requesting this slot at once. Between two Trunkline servers, the dial of
+        // the lower ID wins. Against nats-server, this server's dial gives way.
         if let Some(crossing) = self.dials.asking_for(&info.server_id, &slot) {
             if !info.trunkline.is_empty() && self.setup.own.server_id < info.server_id {
                 return Err(Refusal::Duplicate);
@@ -187,6 +191,7 @@ impl Membership {
         Ok(self.register(met, slot, Origin::Accepted, None, now))
     }
 
+    /// Checks that the other server does not have this server's name.
     /// # Errors
     /// If another server has the same name as this one.
     pub fn check_name(&self, info: &RouteInfo) -> Result<(), Refusal> {
@@ -240,6 +245,7 @@ impl Membership {
             has_failed_replica_dial: false,
         });
         let is_pooled = |slot: &RouteSlot| matches!(slot, RouteSlot::Pooled(_));
+        // Gossip once for each pinned account, and once for the whole pool.
         let is_news = !is_pooled(&slot) || !remote.links.keys().any(is_pooled);
         let old = remote.links.insert(
             slot.clone(),
@@ -289,7 +295,8 @@ impl Membership {
 }
 
 impl Introduction {
-    /// Builds the properties of an edge link. It defaults to an inbound link for all accounts.
+    /// Builds the properties of a leaf node or gateway link. The result defaults to an inbound link
+    /// for all accounts.
     pub(in crate::links) fn into_edge(self, link: Link, edge: EdgeInfo) -> LinkInfo {
         let info = self.info;
         let is_trunkline = !info.trunkline.is_empty();

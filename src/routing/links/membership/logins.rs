@@ -1,8 +1,8 @@
 //! This server's route login, and revalidation of the remotes' credentials after a reload. *Control
 //! path.*
 //!
-//! A password may be a bcrypt hash, so the driver checks the credentials and reports those that
-//! failed.
+//! A password may be a bcrypt hash, which is slow to check. So the caller checks the credentials,
+//! and reports those that failed.
 
 use super::Membership;
 use crate::auth::ServerCredentials;
@@ -25,8 +25,9 @@ impl Membership {
         all
     }
 
-    /// Closes the links that were established with these credentials. A remote that is known only
-    /// from its inbound login is no longer dialled, and its outbound links are closed too.
+    /// Closes the links that were established with these credentials. If this server knows a remote
+    /// only because the remote dialled in, it also stops dialling that remote, and closes the links
+    /// that it has dialled back.
     pub fn lock_out(&mut self, credentials: &ServerCredentials, why: LinkCloseReason, now: Now) {
         self.lock_out_replica_links(credentials, why);
         let mut closed = Vec::new();

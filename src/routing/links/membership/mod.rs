@@ -1,7 +1,9 @@
 //! Cluster membership: this server's remotes and their routes, including names, slots, duplicates
 //! and gossip. *Control path.*
 //!
-//! The wire protocol is nats-server's (`route.go`), so both kinds of server can form one mesh.
+//! The wire protocol is nats-server's (`route.go`), so both kinds of server can form one mesh. A
+//! *remote* is another server of the cluster. The route to it has several *links* (connections),
+//! one per *slot*: a position in the route pool, or a pinned account.
 //!
 //! Invariants
 //! - Each slot of a remote has at most one link. If two Trunkline servers request the same slot
@@ -60,7 +62,7 @@ pub struct Setup {
     pub pinned: Arc<[String]>,
 }
 
-/// An action for the driver to perform.
+/// An action for the caller to perform.
 #[derive(Debug)]
 pub enum Effect {
     Order(Link, LinkCommand),
@@ -78,7 +80,8 @@ pub struct Membership {
     replica_links: ReplicaLinks,
     links_made: u64,
     causes: Causes,
-    /// Whether the warning that only some servers have a gateway was logged, and still applies.
+    /// Whether the gateway mismatch warning has been logged, and still applies. It reports that
+    /// only some servers of the cluster have a gateway.
     has_told_of_gateways: bool,
     effects: Vec<Effect>,
 }
@@ -94,7 +97,8 @@ struct Remote {
     links: BTreeMap<RouteSlot, Established>,
     /// Whether one of its links closed because the remote stopped responding.
     was_silent: bool,
-    /// Whether the last replica link dial to it failed, which has been logged.
+    /// Whether the last dial of a replica link to this remote failed. If so, the failure has
+    /// already been logged.
     has_failed_replica_dial: bool,
 }
 
@@ -170,6 +174,7 @@ impl Membership {
     /// Takes a dial that is due. The caller must follow up with [`Membership::dialled`] or
     /// [`Membership::dial_failed`].
     pub fn next_dial(&mut self, now: Now) -> Option<Dial> {
+        // There is no deadline in lame duck mode, so no dial starts then.
         self.deadline()?;
         self.dials.begin_next(now)
     }
@@ -315,7 +320,8 @@ impl Membership {
         self.review_gateways();
     }
 
-    /// Logs a warning when some servers start to have a gateway and others do not.
+    /// Logs a warning if some servers of the cluster have a gateway and others do not. Logs only
+    /// once while that lasts.
     fn review_gateways(&mut self) {
         let lacks = |info: &RouteInfo| info.gateway_url.is_empty();
         let own = &self.setup.own;

@@ -1,7 +1,9 @@
 //! Establishes and closes this server's replica links. *Control path.*
 //!
-//! A shard requests a link to a shard of a remote. Only the server that dialled the route is sure
-//! to have a working address, so that server dials. The other one asks it to, in an `INFO`.
+//! A replica link connects one shard of this server to one shard of a remote (another server of the
+//! cluster), and carries stream replication. A shard requests such a link. Only the server that
+//! dialled the route is sure to have a working address, so that server dials. If the other server
+//! wants the link, it sends an `INFO` that asks for the dial.
 //!
 //! Invariants
 //! - A remote that has not advertised its shards is neither dialled nor asked.
@@ -161,7 +163,8 @@ impl Membership {
         let server_id = remote.info.server_id.clone();
         let shards = [own.0, theirs.0 % remote.info.trunkline_shards];
         let is_missing = self.replica_links.between(&server_id, shards).is_none();
-        // Both servers see the same first link, so only one of them dials.
+        // The server that dialled the route's first link dials the replica link too. Both servers
+        // see the same first link, so only one of them dials.
         match remote.links.values().next().filter(|_| is_missing) {
             Some(first) if first.dial.is_none() => {
                 let request = RouteInfo {
@@ -178,6 +181,7 @@ impl Membership {
     /// Handles a remote's request that this server dial. If a link already exists and is not
     /// recent, the remote has lost it.
     pub(super) fn handle_replica_request(&mut self, server_id: String, asked: [u8; 2], now: Now) {
+        // The remote lists its own shard first, so swap the two.
         let shards = [asked[1], asked[0]];
         let known = self.replica_links.between(&server_id, shards);
         if known.is_none_or(|one| now.since(one.since) >= REPLACEABLE_AFTER) {
@@ -192,7 +196,8 @@ impl Membership {
         let Some(route) = routes.find(|one| one.dial.is_some()) else {
             return;
         };
-        // A reload of the login replaces the target.
+        // Fall back to any target for this server, because a reload of the login replaces the
+        // route's original dial target.
         let targets = || self.dials.targets.iter();
         let target = targets().find(|target| Some(target.id) == route.dial);
         let target = target.or_else(|| targets().find(|target| target.is_for(&server_id)));

@@ -8,9 +8,11 @@ use trunkline_protocols::protocol::info::Routed;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
 impl Membership {
-    /// Empty for a server without JetStream.
+    /// Lists the linked servers and the configured routes, by whether they have JetStream. The
+    /// result is empty if this server has no JetStream.
     pub(super) fn routed(&self) -> Routed {
         let mut routed = Routed::default();
+        // A "plain" server is one without JetStream.
         if self.setup.own.trunkline_plain {
             return routed;
         }
@@ -31,7 +33,8 @@ impl Membership {
         routed
     }
 
-    /// The linked server that responded at a target, or that dialled in from its address.
+    /// The linked server that responded at a target (a dialled address), or that dialled in from
+    /// its address.
     fn server_at(&self, target: &Target) -> Option<&RouteInfo> {
         let is_at = |url: RouteUrl| (&url.host, url.port) == (&target.url.host, target.url.port);
         let mut infos = self.remotes.values().map(|remote| &remote.info);

@@ -1,9 +1,11 @@
 //! The set of route slots to each remote, and how it changes when a server reloads its `pool_size`
 //! or `accounts`. *Control path.*
 //!
-//! A server that pins an account asks all remotes to do the same (nats-server
-//! `route_acc_add_reqid`). It keeps its links to a remote until that remote agrees, and then
-//! reopens the pooled link that carried the account. A new pool size replaces all pooled links.
+//! A route to a remote (another server) has one link, or connection, per *slot*: a position in the
+//! pool, or a *pinned* account with a dedicated link. A server that pins an account asks all
+//! remotes to do the same (nats-server `route_acc_add_reqid`). It keeps its links to a remote until
+//! that remote agrees, and then reopens the pooled link that carried the account. A new pool size
+//! replaces all pooled links.
 //!
 //! Invariant: a remote's links are consistent with each other, so no account is carried on two of
 //! them.
@@ -85,8 +87,9 @@ impl Membership {
         slot.map_err(Refusal::Violation)
     }
 
-    /// nats-server distributes accounts by its own pool size, even if the actual pool is larger.
-    /// Both directions of an account must use the same link, so this server uses the same divisor.
+    /// Returns the accounts that the link in `slot` carries. nats-server distributes accounts by
+    /// its own pool size, even if the actual pool is larger. Both directions of an account must use
+    /// the same link, so this server uses the same divisor.
     pub(super) fn share_of(&self, slot: RouteSlot, info: &RouteInfo) -> Share {
         let Some(size) = self.pool_size(info) else {
             return Share::everything();
@@ -99,7 +102,7 @@ impl Membership {
         }
     }
 
-    /// Applies a new configuration. `pool_size` and `pinned` are the old values.
+    /// Applies a new configuration, given the pool size and pinned accounts of the old one.
     pub(super) fn follow_slots(&mut self, pool_size: u16, pinned: &[String]) {
         let configured = Arc::clone(&self.setup.pinned);
         let has_new_pool = pool_size != self.setup.options.pool_size;
@@ -166,7 +169,8 @@ impl Membership {
     }
 
     fn rearrange_all(&mut self, has_new_pool: bool) {
-        // Dials in flight have requested slots of the old layout.
+        // Forget the slots that dials in flight have requested, because those belong to the old
+        // layout.
         for target in &mut self.dials.targets {
             if let State::Dialling(slot) = &mut target.state {
                 *slot = None;

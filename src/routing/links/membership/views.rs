@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use trunkline_protocols::protocol::info::{Topology, Urls};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
-/// How complete the mesh is, as this server sees it.
+/// How complete the mesh (the cluster's routes) is, as this server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshStatus {
     /// The IDs of the linked servers.
@@ -17,11 +17,11 @@ pub struct MeshStatus {
     /// The IDs of the servers that configured routes lead to, whichever side dialled.
     pub configured_ids: BTreeSet<String>,
     pub links: usize,
-    /// The number of links missing to the linked servers.
+    /// The number of links that are still missing on the routes to the linked servers.
     pub links_missing: usize,
     /// Configured routes that reach no server, as `host:port`.
     pub unreachable: Vec<String>,
-    /// The same routes, with their reasons.
+    /// The routes in `unreachable`, each with the reason for its failure.
     pub route_faults: Vec<RouteFailure>,
     /// The servers that left and have not returned, oldest first.
     pub departures: Vec<Departure>,
@@ -42,6 +42,7 @@ impl Membership {
     /// The cluster topology that is advertised to clients.
     pub fn topology(&self) -> Topology {
         let own = &self.setup.own;
+        // URLs are advertised only once this server has had a link.
         let is_told = !self.setup.options.no_advertise && self.links_made > 0;
         let urls = |of: fn(&RouteInfo) -> &Vec<String>| {
             let mut seen = BTreeSet::new();

@@ -1,12 +1,13 @@
 //! A fast path for consecutive messages to one recipient, such as deliveries to an inbox or
 //! responses to a client. *Hot path* of stream output.
 //!
-//! Unlike a uniform batch, a *delivery batch* has messages that differ in length, reply subject and
-//! last subject token. The batch caches the destination of its last subject, and each message is
-//! written directly into an outbox, parcel or route. For any other kind of recipient, and whenever
-//! a limit is near, it does nothing, and the caller takes the general path.
+//! Unlike a uniform batch, whose messages differ only in their payloads, a *delivery batch* has
+//! messages that differ in length, reply subject and last subject token. The batch caches the
+//! destination of its last subject, and each message is written directly into an outbox, a parcel
+//! for another shard, or a route. For any other kind of recipient, and whenever a limit is near,
+//! the fast path does nothing, and the caller takes the general path.
 //!
-//! Gain: without it, `stream-publish-window` takes 16 % more CPU time.
+//! Gain: without it, the benchmark `stream-publish-window` takes 16 % more CPU time.
 //!
 //! Invariants
 //! - A message has the same effects in a delivery batch as on the general path.
@@ -33,8 +34,8 @@ const SUBJECT_BYTES_MAX: usize = 128;
 pub struct DeliveryBatch {
     scope: Scope,
     sender: Sender,
-    /// The first `len` bytes hold the last subject. The first `stem_len` bytes are its *stem*,
-    /// which ends with its last dot.
+    /// The first `subject_len` bytes hold the last subject. The first `stem_len` bytes are its
+    /// *stem*, which ends with its last dot.
     subject: [u8; SUBJECT_BYTES_MAX],
     len: usize,
     stem_len: usize,
@@ -119,7 +120,7 @@ impl Router {
         self.if_fast_path(destination)
     }
 
-    /// Returns `destination` if it is eligible for the fast path, or `General` if the recipient
+    /// Returns `destination` if it is eligible for the fast path, or `SlowPath` if the recipient
     /// needs more than a plain write.
     #[inline]
     fn if_fast_path(&self, destination: Destination) -> Destination {
@@ -162,9 +163,9 @@ impl DeliveryBatch {
         self.destination
     }
 
-    /// The destination of a subject that differs from the last one. If the fast path does not
-    /// apply, the general path repeats the lookup, so only inboxes are looked up on their first
-    /// message.
+    /// The destination of a subject that differs from the last one. A lookup here is wasted if the
+    /// fast path does not apply, because the general path repeats it. So only inboxes are looked up
+    /// on their first message.
     fn destination_of_new(
         &mut self,
         router: &mut Router,

@@ -1,4 +1,5 @@
-//! Writes a delivery batch's messages to their recipient. *Hot path* of stream output.
+//! Writes the messages of a delivery batch (consecutive messages for one recipient) to that
+//! recipient. *Hot path* of stream output.
 //!
 //! Invariant: a function that declines a message has no side effects.
 
@@ -16,11 +17,12 @@ use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, delivery, writer};
 use trunkline_protocols::protocol::tail::{FRAME_BYTES_MAX, Tail};
 
-/// The overhead of a route's protocol line: the verb, the spaces, and the marker before the
-/// displayed subject.
+/// The overhead of a route's protocol line: the verb, the spaces, and the marker before the shown
+/// subject.
 const ROUTE_FRAME_BYTES: usize = 8;
 
-/// A message of a delivery batch.
+/// A message of a delivery batch. It is routed by `subject`, but subscribers see `shown_subject` if
+/// that is set. `tail` is the rest of the message.
 struct Next<'a, T> {
     subject: &'a [u8],
     shown: Option<&'a [u8]>,
@@ -28,9 +30,9 @@ struct Next<'a, T> {
 }
 
 impl Router {
-    /// Routes a message to plain subscriptions, which see the subject `shown` if it is given.
-    /// Returns whether it has a recipient, without counting it as dropped. Returns `None` if the
-    /// caller must use the general path.
+    /// Routes a message to plain subscriptions, which see the subject `shown_subject` if it is
+    /// given. Returns whether it has a recipient. A message without one is not counted as dropped
+    /// here. Returns `None` if the caller must use the general path.
     #[inline]
     pub fn publish_in_delivery_batch(
         &mut self,
@@ -87,6 +89,7 @@ impl Router {
         id: SubscriptionId,
         next: &Next<'_, impl Tail>,
     ) -> bool {
+        // Decline if the message needs tracking, or must be rewritten for this client's protocol.
         let has_headers = match (self.outboxes.dialect(slot), next.tail.header_len()) {
             (Dialect::Msg | Dialect::Hmsg, None) => false,
             _ if delivery::is_tracked(next.tail.headers(), next.tail.reply()) => return false,

@@ -1,10 +1,10 @@
 //! Detects publishes, acks and direct gets that were in flight to a server that failed. *Hot path*
 //! for requests to streams over a route, and for their responses.
 //!
-//! A request and its response use the same link, which keeps a `request_log` of their subjects.
-//! When the link closes or its server is considered down, the requests without a response are
-//! *lost*, and the shard responds to them itself. The other server's only part in this is to
-//! advertise its streams' subjects.
+//! A request and its response use the same link (route connection), which keeps a `request_log` of
+//! their subjects. When the link closes or its server is considered down, the requests without a
+//! response are *lost*, and the shard responds to them itself. The other server's only part in this
+//! is to advertise its streams' subjects.
 //!
 //! Invariants
 //! - While links stay open and their servers are up, only a direct get without a replica is lost.
@@ -30,14 +30,14 @@ use trunkline_protocols::protocol::route::delivery::is_direct_get_response;
 
 pub use request_log::{LostRequest, RequestKind};
 
-/// The grace period before requests count as lost. A successor may have received a request too, and
-/// its response should come first.
+/// The grace period before requests count as lost. The stream's next leader may have received a
+/// request too, and its response should come first.
 const LOST_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of pages shared by a shard's request logs, which is 6 MiB. Each log is guaranteed
 /// `PAGES_ASSURED`.
 const PAGES_MAX: usize = 256;
 const PAGES_ASSURED: usize = 8;
-/// Maximum number of pending direct gets without a replica. Further ones get no response until
+/// Maximum number of queued direct gets that found no replica. Further ones get no response until
 /// these have been handled.
 const UNSERVED_MAX: usize = 1024;
 const LOST_PER_SLICE: usize = 256;
@@ -74,7 +74,7 @@ pub(super) struct LinkRequests {
 enum Gets {
     None,
     WithHeaders,
-    /// Some requested only the payload, so their responses look like any other message.
+    /// Some gets requested only the payload, so their responses look like any other message.
     Bare,
 }
 
@@ -200,8 +200,9 @@ impl<W: Watch> Delivering<'_, W> {
             return;
         }
         let is_down = self.links.awaited.is_down(link);
-        // A vanished server's subscriptions outlive it. Any other subscription may be its
-        // successor's.
+        // The subscriptions of a server that is down linger for a while. If the subject has another
+        // subscriber, that may be the stream's next leader, which will respond. The request is then
+        // not logged.
         let has_others =
             || fanout.links.len() > 1 || !fanout.targets.is_empty() || !fanout.shards.is_empty();
         if is_down && kind != RequestKind::DirectGet && has_others() {

@@ -1,6 +1,6 @@
-//! An ordered log of the stream requests sent on one link and of the responses received. *Hot path:
-//! [`RequestLog::push`],* which only copies a subject. Requests are matched with responses only
-//! when the other server is lost.
+//! An ordered log of the stream requests sent on one link (route connection) and of the responses
+//! received. *Hot path: [`RequestLog::push`],* which only copies a subject. Requests are matched
+//! with responses only when the other server is lost.
 //!
 //! Invariant: the oldest entries are evicted first, and a response follows its request. So a
 //! request never outlives its response in the log.
@@ -11,7 +11,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 
 /// How long entries are kept. A leader gives up on pending responses within this time, so older
-/// requests have already had theirs.
+/// requests have already received their responses.
 pub(super) const KEPT_FOR: Duration = Duration::from_secs(35);
 /// Longer reply subjects are not logged.
 pub(super) const SUBJECT_BYTES_MAX: usize = 1 << 10;
@@ -46,7 +46,8 @@ pub(super) struct RequestLog(VecDeque<Page>);
 
 #[derive(Debug)]
 struct Page {
-    /// Each entry holds the length of its subject, which is stored in `subjects`.
+    /// Each entry holds the account, the length of its subject, and the event. The subjects are
+    /// concatenated in `subjects`.
     entries: Vec<(AccountId, u16, Event)>,
     subjects: Vec<u8>,
     written_at: Now,
@@ -58,7 +59,7 @@ pub(super) struct Matching {
     request_log: RequestLog,
     /// Counts of the responses whose requests have not been reached yet.
     answers: BTreeMap<(AccountId, Box<[u8]>), usize>,
-    /// Newest first.
+    /// The requests found to be lost, newest first.
     lost: Vec<LostRequest>,
 }
 
@@ -123,7 +124,8 @@ impl Matching {
         self.request_log.0.is_empty() && self.lost.is_empty()
     }
 
-    /// Matches one page. After the last one, returns up to `max` lost requests, oldest first.
+    /// Matches one page, and returns nothing. Once all pages are done, each call returns up to
+    /// `max` lost requests, oldest first.
     pub(super) fn go_on(&mut self, max: usize, now: Now) -> Vec<LostRequest> {
         let Some(page) = self.request_log.0.pop_back().filter(|it| !it.is_old(now)) else {
             self.request_log = RequestLog::default();

@@ -1,13 +1,14 @@
 //! Handles requests that arrive after their subscription was removed. *Off the hot path.*
 //!
 //! The sender of such an *orphaned request* expected a recipient, so its client was not sent a "no
-//! responders" status. A stream that has lost leadership still owes it a response. The request is
-//! therefore republished in the system account, under a prefix. A former leader listens there for a
-//! while, without attracting messages meant for its successor.
+//! responders" status. If the subscriber was a stream's leader that has lost leadership, it still
+//! owes the client a response. The request is therefore republished in the system account, under a
+//! prefix. A former leader listens there for a while, without attracting messages meant for its
+//! successor.
 //!
 //! The system account has its own route, so a server may learn that a subscription was removed
-//! before it learns that the former leader is listening. It therefore keeps its clients' orphaned
-//! requests for a short time.
+//! before it learns that the former leader is listening. The server therefore keeps its clients'
+//! orphaned requests for a short time.
 //!
 //! Invariant: an orphaned request had no recipient where it was detected, and is never orphaned
 //! twice.
@@ -102,7 +103,8 @@ impl Router {
         {
             return;
         }
-        // Only a listener on another server can become known late.
+        // Waiting helps only if the listener may be on another server, because only such a listener
+        // can become known late.
         let may_wait = account != system && !copy.is_routed() && self.links.has_routes();
         if !may_wait
             && !self
@@ -114,7 +116,8 @@ impl Router {
         let name = (account != system).then(|| self.interest.accounts().name(account));
         let subject = [orphans::prefix(name).as_bytes(), first.subject].concat();
         let must_wait = may_wait && !self.has_orphan_listener(&subject);
-        // The orphaned request of a local client may have been meant for another server.
+        // The orphaned request of a local client may have been meant for another server, so it may
+        // be routed. One that came from a route stays on this server.
         let scope = if copy.is_routed() {
             Scope::new(system, Audience::ROUTED)
         } else {

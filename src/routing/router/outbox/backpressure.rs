@@ -1,13 +1,13 @@
-//! Backpressure: when an outbox pauses the publishers that fill it, and for how long. *Off the hot
-//! path.*
+//! Backpressure: when an outbox (a connection's output buffer) pauses the publishers that fill it,
+//! and for how long. *Off the hot path.*
 //!
 //! A fast publisher must not run megabytes ahead of a consumer that keeps up on average, but a
 //! consumer that does not keep up must not stall its publishers. So each pause costs credit, and
 //! only draining earns credit.
 //!
-//! Above three quarters of the limit, which is nats-server's threshold, pauses cost no credit and
-//! are proportional to the incoming bytes. A stuck connection gets no such pauses, and is soon
-//! closed.
+//! Above three quarters of the outbox's limit, which is nats-server's threshold, pauses cost no
+//! credit and are proportional to the incoming bytes. A stuck connection gets no such pauses, and
+//! is soon closed.
 
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
@@ -22,7 +22,8 @@ use trunkline_base::limits::{
 pub(super) const STUCK_AFTER: Duration = Duration::from_millis(250);
 
 impl Outboxes {
-    /// Slows a publisher that fills an outbox above its share.
+    /// Slows a publisher that fills an outbox above its share (the size at which backpressure
+    /// starts).
     #[cold]
     #[inline(never)]
     pub(in crate::router) fn over_share(&mut self, slot: Slot, publisher: Sender) {
@@ -50,6 +51,7 @@ impl Outboxes {
         } else {
             return;
         };
+        // Publishers that are paused within the same pause period cost credit only once.
         let began = match outbox.paused_at {
             Some((began, _)) if now.since(began) < PAUSE => began,
             _ => {

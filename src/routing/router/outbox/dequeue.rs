@@ -1,4 +1,5 @@
-//! Hands outbox batches to the runtime, and accounts for the bytes that it sends. *Hot path.*
+//! Hands the batches of an outbox (a connection's output buffer) to the I/O runtime, and accounts
+//! for the bytes that the runtime sends. *Hot path.*
 
 use super::{CREDIT_MAX, Outboxes};
 use crate::router::send_batch::SendBatch;
@@ -39,6 +40,7 @@ impl Outboxes {
         let long = outbox.full.pop_front();
         let long = long.unwrap_or_else(|| std::mem::take(&mut outbox.open));
         for mut piece in long.pieces().into_iter().rev() {
+            // A chunk may end in the middle of a message, so it must be sent as it is.
             piece.is_fixed = true;
             outbox.full.push_front(piece);
         }
@@ -57,7 +59,7 @@ impl Outboxes {
         }
     }
 
-    /// Returns the batch in flight, which allows the next one to be sent.
+    /// Takes back the batch that was in flight, which allows the next one to be sent.
     pub fn finished(&mut self, slot: Slot, batch: SendBatch) {
         let outbox = &mut self.boxes[slot.index()];
         assert!(outbox.in_flight, "a batch comes back once");
@@ -76,13 +78,13 @@ impl Outboxes {
     /// Keeps a batch's buffer for reuse.
     pub fn recycle(&mut self, batch: SendBatch) {
         let buffer = batch.into_buffer();
-        // A buffer that a large message has made larger is not kept.
+        // A buffer that has grown for a large message is not kept.
         if self.spare.len() < BATCHES_SPARE && buffer.capacity() <= BATCH_BYTES * 2 {
             self.spare.push(buffer);
         }
     }
 
-    /// Marks an outbox as dirty again, if it has pending bytes.
+    /// Marks an outbox as dirty (ready to send) again, if it has pending bytes.
     pub fn put_back(&mut self, slot: Slot) {
         let outbox = &mut self.boxes[slot.index()];
         if outbox.pending > 0 {

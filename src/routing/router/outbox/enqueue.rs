@@ -1,4 +1,4 @@
-//! Puts deliveries and other bytes into outboxes. *Hot path.*
+//! Puts deliveries and other bytes into outboxes (the output buffers of connections). *Hot path.*
 
 use super::memory_limit::MemoryLimit;
 use super::{Delivered, Outbox, Outboxes, Waiting};
@@ -12,6 +12,8 @@ impl Outboxes {
     pub fn write(&mut self, slot: Slot, say: impl FnOnce(&mut Vec<u8>)) {
         let outbox = &mut self.boxes[slot.index()];
         if !outbox.accepts {
+            // A migrating connection's outbox is marked as not accepting, but still takes these
+            // bytes through its gate.
             if self.has_gate(slot) && self.has_room_behind_gate(slot) {
                 self.open_gate(slot);
                 self.write(slot, say);
@@ -26,8 +28,9 @@ impl Outboxes {
         outbox.added(added, slot, &mut self.waiting, self.limits.pending);
     }
 
-    /// Appends a delivery: its head, and its tail, which is either copied or shared. `size` is the
-    /// message size for the traffic counters.
+    /// Appends a delivery: its head (the start of the `MSG` line) and its tail (the rest). The tail
+    /// is either copied, or shared with other outboxes. `size` is the message size for the traffic
+    /// counters.
     ///
     /// Always inlined, along with its callees, because it runs for every delivered message.
     #[inline(always)]
@@ -67,7 +70,8 @@ impl Outboxes {
         outbox.load(self.share)
     }
 
-    /// Appends a delivery whose tail differs from that of the publisher.
+    /// Appends a delivery that must be re-encoded for this connection, so that the publisher's
+    /// bytes cannot be reused.
     pub(in crate::router) fn deliver_rewritten(
         &mut self,
         slot: Slot,

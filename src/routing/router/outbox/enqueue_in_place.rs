@@ -28,7 +28,8 @@ impl Outboxes {
         }
         outbox.traffic.count(lengths.size);
         let copied = outbox.room(&mut self.spare, &mut self.pressure);
-        // Reserve up front, or the last bytes after a large payload would double the buffer.
+        // Reserve up front, or the few bytes that follow a large payload would make the buffer
+        // double its capacity.
         copied.reserve(lengths.written_max);
         let before = copied.len();
         write(copied);

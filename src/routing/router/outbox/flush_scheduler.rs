@@ -1,16 +1,16 @@
 //! Decides which outbox is sent next. *Hot path.*
 //!
 //! A large message for many subscribers is cheap to deliver, because their outboxes share it, but
-//! the kernel copies it for each of them. A turn therefore has a budget for sending shared bytes.
-//! If that runs out, the shard is *behind*: outboxes with shared bytes wait in a queue, and each
-//! turn sends a quantum from some of them.
+//! the kernel copies it for each of them. A turn (one pass of the shard's event loop) therefore has
+//! a budget for sending shared bytes. If that runs out, the shard is *behind*: outboxes with shared
+//! bytes wait in a queue, and each turn sends a quantum from some of them.
 //!
-//! Two kinds of send are not charged, because the step budget already limits them and they are best
-//! sent while still in the CPU cache: bytes that were copied into an outbox, and mid-turn sends
-//! that would all fit into the budget together.
+//! Two kinds of send are not charged, namely bytes that were copied into an outbox, and mid-turn
+//! sends that would all fit into the budget together. The shard's general work budget already
+//! limits these, and they are best sent while still in the CPU cache.
 //!
 //! Invariants
-//! - An outbox in the queue counts as dirty, and is queued only once.
+//! - An outbox in the queue counts as dirty (waiting to be sent), and is queued only once.
 //! - Queueing never makes a client a slow consumer. Publishers that fill queued outboxes are paused
 //!   until the shard has caught up. Messages already in transit may fill an outbox beyond half of
 //!   its limit. Those bytes are *excused*: they do not count against the limit. An outbox with more
@@ -23,8 +23,9 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::SEND_QUANTUM_BYTES;
 
-/// Maximum excused bytes per outbox: twice what a lane holds of the largest usual messages. The
-/// outboxes share this memory.
+/// Maximum excused bytes per outbox: twice what the queue from another shard holds of the largest
+/// usual messages. These bytes are shared payloads, so the outboxes do not each need this much
+/// memory.
 const EXCUSED_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Debug)]
@@ -178,7 +179,8 @@ impl Outboxes {
             if !outbox.needs_budget() || beyond_half > EXCUSED_BYTES_MAX {
                 return Some(slot);
             }
-            // The other heavy outboxes probably hold the same messages.
+            // Estimate the total for this message. The other heavy outboxes (those due for a
+            // mid-turn send) probably hold the same messages.
             let all = outbox.shared_in_next() * (1 + self.waiting.heavy.len());
             queue.is_behind |= all > queue.bytes_left;
             if !queue.is_behind {

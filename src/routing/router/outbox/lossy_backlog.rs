@@ -2,14 +2,16 @@
 //! the hot path*: used only while such a client is behind.
 //!
 //! The client's full batches are split into a *lossy backlog*, where individual messages can be
-//! dropped or replaced. They are reassembled into batches as the client catches up.
+//! dropped or replaced. They are reassembled into batches as the client catches up. A *fixed* batch
+//! is one that must be sent as it is.
 //!
 //! Invariants
 //! - Bytes are sent in this order: the fixed batches at the front of the outbox, the lossy backlog,
 //!   and then the other batches.
 //! - While a lossy backlog is non-empty, a batch is in flight or a fixed batch is queued.
 //! - Only whole messages are dropped, and never any other protocol line.
-//! - The bytes of a lossy backlog count as `pending`, and its messages as `excused`.
+//! - The bytes of a lossy backlog count as `pending`, and its messages as `excused`, which means
+//!   that they do not count against the outbox's limit.
 
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
@@ -80,8 +82,9 @@ impl Outboxes {
             .map_or(0, |lossy| lossy.dropped)
     }
 
-    /// Schedules an outbox that exceeds its share for its lossy backlog. Returns `false` if its
-    /// policy is not lossy. The publisher waits only for that work, and never for the client.
+    /// Schedules moving an outbox's full batches into its lossy backlog, once the outbox is large
+    /// enough for backpressure. Returns `false` if its policy is not lossy. The publisher waits
+    /// only for that work, and never for the client.
     pub(super) fn wants_lossy_backlog(&mut self, slot: Slot, publisher: Sender) -> bool {
         let lossy = self.lossy_backlogs.get_mut(&slot);
         let Some(lossy) = lossy.filter(|lossy| lossy.policy != SlowPolicy::Close) else {
@@ -248,8 +251,9 @@ impl LossyBacklog {
 }
 
 /// Whether a later message with the same subject supersedes this one. That is not so for a request,
-/// a JetStream delivery, or one part of a multi-part response, whose parts share a subject. If a
-/// client uses a custom inbox prefix, the headers identify a status or a batched direct get.
+/// a JetStream delivery, or one part of a multi-part response, whose parts share a subject.
+/// Responses are recognised by the inbox prefix. For clients with a custom prefix, the headers
+/// still identify a status or a batched direct get.
 fn is_replaceable_message(message: &Line<'_>, body: &[u8]) -> bool {
     let block = &body[..message.header_len];
     message.reply.is_empty()

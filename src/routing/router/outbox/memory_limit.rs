@@ -1,14 +1,14 @@
 //! A server-wide limit on the bytes pending in all outboxes. *Off the hot path.*
 //!
-//! Deliveries do no accounting for it. Instead, a shard sums its backlogs whenever it has queued
-//! some more full batches, and publishes the sum to the other shards. As the remaining memory
-//! shrinks, so does each outbox's limit, and publishers are paused as they would be near
-//! `max_pending`. If that is not enough, the clients with the largest backlogs become slow
-//! consumers.
+//! Individual deliveries do no accounting for this limit. Instead, a shard sums its backlogs (the
+//! outboxes with more than one batch pending) whenever it has queued some more full batches, and
+//! publishes the sum to the other shards. As the remaining memory shrinks, so does each outbox's
+//! limit, and publishers are paused as they would be near `max_pending`. If that is not enough, the
+//! clients with the largest backlogs become slow consumers.
 //!
 //! Invariants
-//! - A payload shared by several outboxes counts once, as far as their newest batches reveal the
-//!   sharing.
+//! - A payload shared by several outboxes counts once, provided that the sharing can be detected
+//!   from their newest batches.
 //! - A shard that uses no more than an equal share of the limit closes no client on account of
 //!   other shards.
 
@@ -19,7 +19,7 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::BATCH_BYTES;
 
-/// A shard recounts after queueing `1 / STEP_PART` of the limit.
+/// A shard recounts after queueing `1 / RECOUNT_DIVISOR` of the limit.
 const STEP_PART: u64 = 32;
 
 /// The limit on all backlogs together, and the resulting bounds for one outbox.
@@ -36,14 +36,14 @@ pub struct BacklogLimits {
 #[derive(Debug, Default)]
 pub(super) struct MemoryLimit {
     /// Bytes of full batches queued since the last count. A recount is due when this exceeds
-    /// `step`.
+    /// `recount_threshold`.
     pub(super) queued: u64,
     step: u64,
     /// This shard's contribution to the server-wide sum.
     counted: u64,
 }
 
-/// An outbox with more than a batch.
+/// An outbox with more than one batch's worth of pending bytes.
 struct Backlog {
     slot: Slot,
     pending: usize,
@@ -60,8 +60,8 @@ impl Outboxes {
         self.pressure.queued > self.pressure.step
     }
 
-    /// Updates the server-wide `sum`, and adjusts the outboxes to fit `limits`. Only outboxes for
-    /// which `is_client` is true are overflowed immediately.
+    /// Updates `server_total`, and adjusts the outboxes to fit `limits`. Only outboxes for which
+    /// `is_client` is true are overflowed immediately.
     #[cold]
     pub fn count_backlogs(
         &mut self,
@@ -127,7 +127,8 @@ impl Outboxes {
 }
 
 impl Outbox {
-    /// Whether there is more than the batch in flight, whose payloads are not visible from here.
+    /// Whether a batch is waiting besides the one in flight. The payloads of the batch in flight
+    /// are not visible from here.
     fn has_waiting_batch(&self) -> bool {
         !self.next_batch().is_empty()
     }

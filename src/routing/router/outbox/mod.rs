@@ -7,8 +7,8 @@
 //!   added.
 //! - An outbox above its limit accepts nothing more, and [`Outboxes::next_overflowed`] reports it:
 //!   its client is a slow consumer.
-//! - An outbox above its share slows the publishers that fill it, but only while it is draining
-//!   ([`Outboxes::over_share`]).
+//! - An outbox above its *share* (a threshold well below its limit) slows the publishers that fill
+//!   it, but only while its client keeps reading ([`Outboxes::apply_backpressure`]).
 //! - An empty outbox owns no heap memory.
 
 mod backpressure;
@@ -68,11 +68,13 @@ pub struct Outboxes {
     now: Now,
     waiting: Waiting,
     queue: SendQueue,
-    /// FIFO, so that a hold and its release are never reordered.
+    /// Pending requests to pause a publisher. The queue is FIFO, so that a throttle and its release
+    /// are never reordered.
     pauses: VecDeque<(Sender, Pause)>,
     resumes: Vec<Sender>,
     spare: Vec<Vec<u8>>,
-    /// The gates of connections migrating to or from this shard. Usually empty.
+    /// The gates of connections migrating to or from this shard. A gate decides which shards'
+    /// messages the outbox accepts. Usually empty.
     gates: Vec<Gate>,
     /// The shard on which the messages being delivered were published.
     source: ShardId,
@@ -132,7 +134,8 @@ struct Outbox {
     dialect: Dialect,
     /// When the kernel last accepted bytes, or was given the batch in flight.
     progress: Now,
-    /// Pause credit, measured in the drained bytes that earn it.
+    /// The credit that this outbox may spend on pausing publishers, measured in the drained bytes
+    /// that earn it.
     credit: usize,
     /// When the outbox last paused a publisher, and the byte count of `traffic` at that time.
     paused_at: Option<(Now, u64)>,
@@ -299,7 +302,7 @@ impl Outboxes {
         !self.waiting.overflowed.is_empty()
     }
 
-    /// Requests a pause, or the release of a hold, for a publisher on any shard.
+    /// Requests a pause, or the release of a throttle, for a publisher on any shard.
     pub fn pause(&mut self, publisher: Sender, pause: Pause) {
         if self.pauses.back() != Some(&(publisher, pause)) {
             self.pauses.push_back((publisher, pause));

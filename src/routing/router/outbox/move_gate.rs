@@ -7,8 +7,9 @@
 //! Invariants
 //! - A gated outbox is marked as not accepting. So only a rejected delivery checks for a gate, and
 //!   other deliveries pay nothing.
-//! - Nothing is sent from a gated outbox. Each is marked as having a batch in flight, which in a
-//!   sense it has: on the new shard, whatever the old one still holds must be sent first.
+//! - Nothing is sent from a gated outbox. To ensure that, each is marked as having a batch in
+//!   flight. On the new shard this is almost literally true: whatever the old shard still holds
+//!   must be sent first.
 
 use super::{Outbox, Outboxes};
 use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
@@ -33,7 +34,8 @@ pub(in crate::router) enum GateVerdict {
     None,
     /// The connection gets the message from the shard that it left.
     OldShard,
-    /// The connection gets the message from this new shard, unless it has unsubscribed there.
+    /// The connection gets the message from its new shard, given here, unless it has unsubscribed
+    /// there.
     NewShard(ShardId),
     Here,
 }
@@ -45,8 +47,9 @@ impl Outboxes {
         std::mem::replace(&mut self.source, shard)
     }
 
-    /// Starts migrating a connection to the shard `to`. Its outbox still accepts messages from
-    /// `all` shards. Returns an empty outbox that carries over the counters.
+    /// Starts migrating a connection to the shard `new_shard`. At first, its outbox here still
+    /// accepts messages from every shard in `all_shards`. Returns an empty outbox that carries over
+    /// the counters.
     pub fn leave(&mut self, id: ConnectionId, to: ShardId, all: ShardSet) -> MovedOutbox {
         self.forget(id.slot);
         let outbox = &mut self.boxes[id.slot.index()];
@@ -123,7 +126,8 @@ impl Outboxes {
         if !rest.open.is_empty() {
             rest.full.push_back(rest.open);
         }
-        // Mark them as fixed, because they are older than anything in a lossy backlog.
+        // Mark the old shard's batches as fixed (sent as they are), because they are older than
+        // anything in a slow client's lossy backlog.
         for batch in &mut rest.full {
             batch.is_fixed = true;
         }
@@ -146,7 +150,7 @@ impl Outboxes {
     }
 
     /// Runs `act` with the outbox's gate open if it admits the current source. The caller has
-    /// already checked the passage.
+    /// already checked the gate's verdict.
     #[inline]
     pub(in crate::router) fn past_gate<T>(
         &mut self,

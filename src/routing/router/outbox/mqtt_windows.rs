@@ -1,6 +1,8 @@
-//! The outboxes of MQTT clients. Each has a [`Window`] in front of it. *Hot path* of MQTT.
+//! The outboxes of MQTT clients. Each has a [`Window`] in front of it, which queues the messages
+//! that cannot be sent yet. *Hot path* of MQTT.
 //!
-//! Invariant: what waits in a window counts towards the share and the limit of its outbox.
+//! Invariant: the messages queued in a window count towards both thresholds of its outbox: the
+//! share, above which publishers are paused, and the limit, above which it overflows.
 
 use super::{Delivered, Outboxes};
 use trunkline_base::ids::Slot;
@@ -30,8 +32,8 @@ impl Outboxes {
         all[slot.index()] = Some(Box::new(window));
     }
 
-    /// Runs `act`, which lets a slot's window append to its outbox. Returns `None` if the outbox is
-    /// not accepting.
+    /// Runs `action`, which lets a slot's window append to its outbox. Returns `None` if the outbox
+    /// accepts no more data, or the slot has no window.
     #[inline]
     pub fn with_window<T>(
         &mut self,
@@ -58,6 +60,7 @@ impl Outboxes {
             outbox.accepts = false;
             self.waiting.overflowed.push(slot);
         }
+        // Nothing was appended, so return the unused buffer to the pool.
         if outbox.open.is_empty() {
             let unused = std::mem::take(&mut outbox.open);
             self.recycle(unused);

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use trunkline_base::ids::Slot;
 
 impl Outboxes {
-    /// Appends what `say` writes, and then `shared` without a copy. The outbox never overflows.
+    /// Appends the bytes that `encode` writes, and then `shared` without a copy. The outbox never
+    /// overflows.
     #[inline]
     pub fn write_paced(
         &mut self,

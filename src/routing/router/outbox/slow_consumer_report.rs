@@ -3,9 +3,9 @@
 //!
 //! The result is parsed back out of the outbox's bytes, so deliveries need no bookkeeping.
 //!
-//! - It first finds the subscription with the most bytes, and then the subject with the most of
-//!   those. An inbox subscription may have a thousand messages, each with its own subject. In that
-//!   case no subject is reported.
+//! - It first finds the subscription with the most bytes, and then the subject with the most bytes
+//!   within that subscription. An inbox subscription may have a thousand messages, each with its
+//!   own subject. In that case no subject is reported.
 //! - It works on a sample: the first [`MESSAGES_MAX`] messages of [`BATCHES_MAX`] batches. An
 //!   outbox may hold a gigabyte, which would take a shard too long to read.
 //! - The batch in flight is not sampled, because the runtime owns it.
@@ -33,8 +33,8 @@ pub struct BacklogSource {
     pub subject: Option<Box<[u8]>>,
     /// The identifier of the subscription.
     pub sid: Box<[u8]>,
-    /// The subject's share of the sample, in percent. `subscription_percent` is the subscription's.
-    /// Without a subject, both are equal.
+    /// The subject's share of the sample, in percent. Without a subject, it equals
+    /// `subscription_percent`, the subscription's share.
     pub percent: u8,
     pub subscription_percent: u8,
 }

@@ -1,6 +1,7 @@
 //! Sends large messages directly from the buffer in which they were received. *Hot path.*
 //!
-//! An outbox references the receive buffer if the message can be sent in the same turn.
+//! An outbox references the receive buffer if the message can be sent in the same turn (one pass of
+//! the shard's event loop).
 //!
 //! Gain: without it, messages of 4 to 30 KiB take up to 7 % more CPU time.
 //!
@@ -39,7 +40,8 @@ impl Outboxes {
 }
 
 impl ZeroCopy {
-    /// Appends a large tail. It stays in its receive buffer if the outbox can be sent in this turn.
+    /// Appends the tail of a large message (its bytes after the subject). The tail stays in its
+    /// receive buffer if the outbox can be sent in this turn.
     #[inline(never)]
     pub(super) fn put(&mut self, slot: Slot, outbox: &mut Outbox, tail: &[u8]) {
         let source = self.source.as_ref().filter(|_| !outbox.in_flight);

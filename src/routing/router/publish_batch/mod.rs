@@ -1,9 +1,11 @@
 //! Routes a batch of messages with a single decision. *Hot path* of streams.
 //!
 //! A windowed publisher, or a worker sending acks, sends many messages that differ in subject or
-//! reply subject but have the same destination: one subscription of a sink, a set of other shards,
-//! or one route. The destination is looked up for the first message. Later messages join the batch
-//! if they have its subject, are in its branch, or resolve to the same destination.
+//! reply subject but have the same destination: one subscription of a sink (the queue of a session
+//! without a socket), a set of other shards, or one route. The destination is looked up for the
+//! first message. Later messages join the batch if they have its subject, are in its branch (a
+//! subject prefix under which all subjects have the same recipients), or resolve to the same
+//! destination.
 //!
 //! Gain: without it, `stream-publish-window` takes 14 % more CPU time.
 //!
@@ -53,8 +55,8 @@ pub struct PublishBatchBackoff {
 }
 
 impl PublishBatchBackoff {
-    /// Whether to attempt a batch at offset `at` of a buffer of `all` bytes, with messages of `len`
-    /// bytes.
+    /// Whether to attempt a batch at `offset` of a buffer of `buffer_len` bytes, with messages of
+    /// `message_len` bytes.
     #[inline(always)]
     pub fn is_due(&self, uniform: &UniformBatch<'_>, at: usize, len: usize, all: usize) -> bool {
         let subject = uniform.first.subject;
@@ -65,7 +67,7 @@ impl PublishBatchBackoff {
             && is_for_publish_batch(subject)
     }
 
-    /// Records an attempt at offset `at`, where messages have about `len` bytes.
+    /// Records an attempt at `offset`, where messages have about `message_len` bytes.
     #[inline]
     pub fn note(&mut self, taken: &PublishBatchTaken, at: usize, len: usize) {
         let count = usize::try_from(taken.traffic.messages).unwrap_or(usize::MAX);
@@ -104,9 +106,10 @@ struct BatchRoute<'a> {
 }
 
 impl Router {
-    /// Publishes the leading messages of `reader` that have the same destination as `subject`,
-    /// which is the first one's. There may be none. `admits` returns whether a message needs no
-    /// special handling by the session, and charges for that check.
+    /// Publishes the leading messages of `reader` that share a destination. `subject` is the first
+    /// message's subject. The batch may turn out empty.
+    /// `admits` returns `true` if a message needs no special handling by the session, and charges
+    /// the budget for that check.
     #[inline]
     pub fn publish_batch<'a>(
         &mut self,

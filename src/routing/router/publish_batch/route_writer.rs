@@ -1,8 +1,8 @@
 //! Writes a publish batch to a route. *Hot path* for clients whose stream's leader is on another
 //! server.
 //!
-//! Each message gets its own protocol line, and an entry in the request log if a stream owes it a
-//! response.
+//! Each message gets its own protocol line, and an entry in the request log (the requests for
+//! streams that have left on a route) if it expects a response from a stream.
 //!
 //! Gain: without it, a cluster with three busy single-replica streams takes 12 % more CPU time.
 
@@ -64,7 +64,7 @@ impl Router {
 }
 
 impl Delivering<'_, Unwatched> {
-    /// Writes all messages, if the route accepts them unchanged and no publisher is held for a
+    /// Writes all messages, if the route accepts them unchanged and no publisher is throttled for a
     /// stream. Returns whether it did. A batch's subjects are known to contain no spaces or control
     /// characters.
     fn write_publish_batch(
@@ -92,6 +92,7 @@ impl Delivering<'_, Unwatched> {
         }
         // With this much free space, the outbox accepts either all messages or none.
         let delivered = link.fill(self.outboxes, |outboxes| {
+            // Yields the last message's outcome, which stands for the whole batch.
             batch.messages().fold(Delivered::No, |_, message| {
                 let lengths = Lengths {
                     size: message.size(),

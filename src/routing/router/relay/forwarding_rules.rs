@@ -23,10 +23,10 @@ pub(super) const UNKNOWN_FOR: Duration = Duration::from_secs(2);
 impl Links {
     /// The link on which a message arrived, or `None` if it counts as a client's message.
     ///
-    /// A leaf node link's rules still apply after a service import, because a hub sends a request
-    /// to every server of a cluster, and each of them imports it. Only one server awaits a
-    /// response, so a response counts as a client's message ([`Origin::Response`]), as do imported
-    /// messages from other kinds of link.
+    /// A message from a leaf node link keeps its link after a service import, because a hub sends a
+    /// request to every server of a cluster, and each of them imports it. An imported message from
+    /// any other kind of link counts as a client's message. So does a response
+    /// ([`Origin::Response`]), because only one server awaits it.
     #[inline]
     fn sender_of(&self, routing: &Routing) -> Option<&OpenLink> {
         let is_linked = routing.publisher.origin() == Origin::Link;
@@ -44,7 +44,9 @@ impl Links {
         (!is_as_client).then_some(link)
     }
 
-    /// Whether the forwarding table and the origins allow a message on a link.
+    /// Whether a message may be forwarded on `link`. The kind of `link` must accept messages from
+    /// the kind of link that received it, and the message must not return to its origin (the leaf
+    /// cluster that it came from).
     #[inline]
     pub(in crate::router) fn may_pass(&self, link: &OpenLink, routing: &Routing) -> bool {
         let Some(relay) = &self.relay else {
@@ -246,6 +248,8 @@ impl<W: Watch> Delivering<'_, W> {
                 subject: &subject,
                 ..*first
             });
+            // Only the first import carries the queue names, so that each group gets the message
+            // once.
             let groups = std::mem::take(&mut names).iter().copied();
             let copy = Copy {
                 uniform: &uniform,

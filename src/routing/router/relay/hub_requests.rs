@@ -1,7 +1,8 @@
 //! JetStream requests that are forwarded to a hub through the system account. *Control path.*
 //!
-//! Invariant: a request from an account with a remote carries the name of the account that the hub
-//! bound it to. Under its local name, it could reach another account's streams.
+//! Invariant: a request from an account with a remote carries the name of the account to which the
+//! hub has bound that remote. Under the local account name, the request could reach another
+//! account's streams.
 //!
 //! Invariant: a request that names an account is forwarded to the hub only if an import wrote that
 //! name, or if it came from another server of this system, which may have performed the import.
@@ -19,8 +20,8 @@ use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 
 impl Links {
-    /// The link of `account` that leads to the same hub as `link`, or to another server of its
-    /// cluster.
+    /// The link of `account` that leads to the same hub as `link`, or to another server of that
+    /// hub's cluster.
     fn edge_to_hub_of(&self, link: &OpenLink, account: AccountId) -> Option<&Edge> {
         let hub = link.edge.as_ref()?;
         let leafs = &self.relay.as_ref()?.leafs;
@@ -67,8 +68,8 @@ impl<W: Watch> Delivering<'_, W> {
         for one in copy.uniform.singly() {
             let message = &one.first;
             let accounts = self.subscribers.accounts();
-            // Search the raw bytes, because the hub may find the header in lines that are parsed
-            // differently here.
+            // Search the raw bytes, because the hub may parse the lines differently, and find a
+            // header that this server's parser does not.
             let name = memchr::memmem::find(message.headers(), REQUEST_INFO.as_bytes());
             if name.is_some() && !may_name_account {
                 continue;

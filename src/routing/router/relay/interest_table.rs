@@ -1,16 +1,18 @@
 //! One account's subscription counts by name and source. *Used when a subscription is added or
 //! removed.*
 //!
-//! The weight announced on a link is the sum over the sources that it receives, excluding its own
-//! origin. So the table needs no per-link copy.
+//! A *weight* is a number of subscriptions, and an *origin* is the leaf cluster that they come
+//! from. The weight announced on a link is the sum over the sources whose interest the link
+//! receives, excluding the link's own origin. So the table needs no per-link copy.
 
 use crate::links::{LinkKind, Source};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The prefix of loop detection subjects. Each server announces one for each account with leaf
-/// nodes, and if it comes back, the links form a loop. It therefore crosses every leaf node link.
+/// The prefix of loop detection subjects. Each server announces one such subject for each account
+/// with leaf nodes. If the subject comes back, the links form a loop. These subjects therefore
+/// cross every leaf node link.
 pub const LOOP_PREFIX: &[u8] = b"$LDS.";
 
 const INNER: [Source; 4] = [
@@ -63,7 +65,7 @@ pub(super) struct TableCursor {
     last: Box<[u8]>,
 }
 
-/// See [`InterestTable`].
+/// A pattern, followed by a space and the queue group if there is one.
 pub(in crate::router) type Name = Box<[u8]>;
 
 pub(in crate::router) fn name_of(pattern: &[u8], queue: &[u8]) -> Name {
@@ -123,8 +125,9 @@ impl InterestTable {
         u32::try_from(weight).unwrap_or(u32::MAX)
     }
 
-    /// Applies a change. For plain subscriptions, returns whether other subscriptions mask the
-    /// change for every link.
+    /// Applies a change. Returns `true` if the change is masked: every link that it affects also
+    /// has other subscriptions to the name. This is only meaningful for plain (non-queue)
+    /// subscriptions.
     pub(super) fn note(&mut self, shift: &WeightChange<'_>) -> bool {
         let place = place_of(shift.source);
         let shifted =
@@ -141,6 +144,7 @@ impl InterestTable {
         let all = self.leafs.entry(shift.name.into()).or_default();
         shifted(&mut all.sums[place]);
         let at = all.find(origin).unwrap_or_else(|at| {
+            // Allocate the first origin exactly, instead of `Vec`'s minimum capacity.
             all.origins
                 .reserve_exact(usize::from(all.origins.is_empty()));
             all.origins
@@ -178,8 +182,8 @@ impl InterestTable {
         inner + leafs
     }
 
-    /// The weight of this server's spokes with one origin. Each origin is announced on routes
-    /// separately.
+    /// The weight of this server's spokes (the leaf nodes that it is the hub of) with one origin.
+    /// Each origin is announced on routes separately.
     pub(super) fn of_spokes(&self, name: &[u8], origin: &[u8]) -> u64 {
         let all = self.leafs.get(name);
         all.map_or(0, |all| all.of(origin)[place_of(Source::Spoke)])

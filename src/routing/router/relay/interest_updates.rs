@@ -1,5 +1,6 @@
-//! Generates the interest lines for links from the interest tables. *Runs when a subscription is
-//! added or removed.*
+//! Generates the interest lines for links from the interest tables, which hold a weight (a number
+//! of subscriptions) for each name (a pattern and an optional queue group). *Runs when a
+//! subscription is added or removed.*
 //!
 //! Invariant: a line is written only if it changes the other server's state. While a link is
 //! receiving its initial subscription list, a line may be duplicated.
@@ -166,7 +167,7 @@ pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChang
         if let Some(link) = link.filter(|link| link.listener().is_concerned_by(shift)) {
             let weight = table.weight(shift.name, link.listener());
             // Always send while the list is incomplete: a name can move from a part of the table
-            // that the list has not reached to one that it has passed.
+            // that is still to be listed into a part that has already been listed.
             let is_listed = link.edge.as_ref().is_some_and(|edge| edge.is_listed);
             // The list will include this name. An account's implicit interest is added before a
             // link's list starts.
@@ -241,8 +242,8 @@ pub(in crate::router) fn send_weight(
     router.interest.budget.charge(steps);
 }
 
-/// Sends a link the next name from the interest tables. Withdraws it if only the previous
-/// permissions, `before`, imported it. Returns `false` at the end.
+/// Sends a link the next name from the interest tables. Withdraws the name instead if `old_policy`
+/// imported it and the current permissions do not. Returns `false` at the end.
 pub fn send_next_relayed_interest(
     router: &mut Router,
     slot: Slot,
@@ -300,6 +301,7 @@ impl Links {
 /// weights.
 fn is_news(kind: LinkKind, entry: Entry<'_>, shift: &WeightChange<'_>, weight: u64) -> bool {
     let has_weight = !entry.queue.is_empty() && kind != LinkKind::GatewayIn;
+    // Without weights, only the last and the first subscription change the other server's state.
     has_weight || weight == 0 || shift.before == 0 && weight == u64::from(shift.after)
 }
 
@@ -312,6 +314,7 @@ struct InterestLine<'a> {
 }
 
 impl InterestLine<'_> {
+    /// Advances a link's subscription list by one step. Returns `None` at the end of the list.
     fn list_next(
         &mut self,
         tables: &BTreeMap<AccountId, InterestTable>,
@@ -356,6 +359,7 @@ impl InterestLine<'_> {
         Some(())
     }
 
+    /// Sends a weight to a leaf node or gateway.
     fn tell(&mut self, link: &mut OpenLink, entry: Entry<'_>, weight: u64) {
         self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
         if !link.terms.asks_for(entry.account, entry.pattern) {

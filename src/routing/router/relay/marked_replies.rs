@@ -1,6 +1,5 @@
-//! Forwards a reply from another cluster to the server in this cluster that its mark (routing
-//! prefix) identifies. *Off the hot path.*
-//!
+//! Forwards a reply from another cluster to its target server in this cluster. The reply subject's
+//! mark (routing prefix) identifies that server. *Off the hot path.*
 //! The route to that server may be on a different shard than the gateway. The encoded lines are
 //! then sent to that shard as a control message, in order with other messages.
 
@@ -41,8 +40,8 @@ impl Links {
 
 impl Router {
     /// Forwards a marked reply to its target server in this cluster. Returns whether a route leads
-    /// there. If the reply was also just published normally, in the account `published_in`, it is
-    /// forwarded only if that did not already reach the route.
+    /// there. `published_in` is the account in which the reply was also just published normally, if
+    /// any. The reply is then forwarded only if that publish did not reach the route.
     pub fn forward_reply(
         &mut self,
         account: &str,
@@ -94,8 +93,8 @@ impl Router {
         }
     }
 
-    /// Whether a message from a gateway is routed to a local route or, if `shard` is given, to that
-    /// shard.
+    /// Whether normal routing sends a gateway's message with `subject` to `route`. If `shard` is
+    /// given, the route is on that shard, and the result is whether the message goes to that shard.
     fn is_published_towards(
         &mut self,
         route: LinkName,

@@ -1,10 +1,11 @@
-//! The context of a message received on a link: its origin, mark and API turn. *Hot path* on a
-//! server with leaf nodes or gateways.
+//! The context of a message received on a link: its origin, its reply subject's routing prefix
+//! (mark), and this server's `ApiRole`. *Hot path* on a server with leaf nodes or gateways.
 //!
 //! A link's session sets the context before it routes the message, and resets it afterwards. The
-//! receiving link may be on another shard, so the context also travels on the lanes.
+//! receiving link may be on another shard, so the context also travels on the lanes (the queues
+//! between shards).
 //!
-//! Invariant: the context is empty between two steps of a turn.
+//! Invariant: the context is empty between two steps of the shard's event loop.
 
 use super::{Links, Router};
 use trunkline_base::ids::ShardId;
@@ -24,8 +25,9 @@ pub(super) struct MessageOrigin {
 /// API imports to leaf nodes. The cluster's name follows.
 pub const API_GROUP_PREFIX: &[u8] = b"_sys_.";
 
-/// Whether this server should pass a message from its hub through JetStream API imports. Every
-/// server of a cluster would execute the request, so the hub picks one by [`API_GROUP_PREFIX`].
+/// Whether this server should pass a message from its hub through JetStream API imports. Without a
+/// choice, every server of a cluster would execute the request. So the hub picks one server,
+/// through the queue group with [`API_GROUP_PREFIX`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ApiTurn {
     /// No other server received the message.
@@ -49,6 +51,8 @@ impl MessageOrigin {
         self.origin.is_empty() && self.mark.is_none() && self.api_turn == ApiTurn::Alone
     }
 
+    /// Encodes the context: the role, whether a mark follows, the mark, and the origin. An empty
+    /// context takes no bytes.
     fn pack(&self, into: &mut Vec<u8>) {
         if self.is_empty() {
             return;

@@ -1,5 +1,5 @@
 //! Relays interest and messages between links, on a server with leaf nodes or gateways. Every shard
-//! has a `Relay`, and those that are prepared for links also have the interest tables
+//! has a `Relay`. The shards that can host links also have the interest tables
 //! (docs/decisions/0026).
 //!
 //! | file | contents |
@@ -15,9 +15,9 @@
 //! | `marked_replies` | replies for the server that their mark identifies |
 //! | `hub_requests` | JetStream requests sent to a hub through the system account |
 //!
-//! Invariant: the interest and messages that a link receives follow from the two tables of
-//! [`LinkKind`], and from origins. Nothing is sent back to its origin, except to a leaf node in
-//! another account.
+//! Invariant: the interest and messages that a link receives follow from the two forwarding tables
+//! of [`LinkKind`], and from origins (the leaf clusters that interest and messages come from).
+//! Nothing is sent back to its origin, except to a leaf node in another account.
 
 mod forwarding_rules;
 mod hub_requests;
@@ -58,7 +58,7 @@ pub(super) struct Relay {
     leafs: BTreeMap<AccountId, Leafs>,
     inbound: BTreeSet<Slot>,
     outbound: BTreeSet<Slot>,
-    /// The name of this server's gateway, and the mark for its reply subjects.
+    /// The name of this server's gateway, and the mark (routing prefix) for its reply subjects.
     gateway: Option<(String, Mark)>,
     /// When each account last got a new subscription that is announced to gateways.
     subscribed_at: BTreeMap<AccountId, Now>,
@@ -67,7 +67,8 @@ pub(super) struct Relay {
     passing: MessageOrigin,
     /// The context of the next message from each shard.
     passing_from: Vec<MessageOrigin>,
-    /// Whether the server may have leaf nodes. Only they are sent other clusters' subscriptions.
+    /// Whether the server may have leaf nodes. Only leaf nodes are sent other clusters'
+    /// subscriptions.
     pub(super) may_have_leafs: bool,
 }
 
@@ -94,7 +95,8 @@ pub struct Edge {
     pub server_name: Box<str>,
     pub remote_account: Box<str>,
     pub round_trip: Duration,
-    /// Later than that of every link with the same account and origin that was known at the time.
+    /// When the link opened. It is later than the `opened_at` of every link then known with the
+    /// same account and origin.
     pub opened_at: Now,
     pub has_list_begun: bool,
     /// Whether the link has been sent the whole subscription list.
@@ -268,7 +270,7 @@ pub(super) fn index_next_clients(router: &mut Router, cursor: &mut Cursor) -> bo
     has_more
 }
 
-/// Removes a link from this shard. Returns its name, if it was here.
+/// Removes a link from this shard. Returns the link's key, if it was on this shard.
 pub(super) fn remove_link(router: &mut Router, slot: Slot) -> Option<LinkName> {
     let link = router.links.remove(slot)?;
     router.links.moving.end(slot);

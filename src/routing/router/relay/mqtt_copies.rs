@@ -1,6 +1,7 @@
 //! Determines whether an MQTT message's copy passes the same imports and leaf node links as the
 //! message. *Hot path* of MQTT across leaf nodes.
-//!
+//! A QoS 1 or 2 message may be followed by a *copy* for the session stores of other JetStreams. A
+//! *note* is the `Nmqtt-Copy` header, which records what happened to that copy.
 //! Invariant: a copy is reported as missing only if no session store behind the import or link
 //! receives it.
 
@@ -17,14 +18,15 @@ use trunkline_configuration::config::mqtt::is_copy;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::copies::{Copied, with_subject_of_copy};
 
-/// The subjects by which the devices on one side of a link can use a session store on the other
-/// side.
+/// The subjects by which the MQTT clients on one side of a link can use a session store on the
+/// other side.
 const OF_SESSION_STORES: &[u8] = b"$MQTT.TL.>";
 
 /// An upper bound on the bytes that a note adds to a message, including its longer length fields.
 const NOTE_ROOM_BYTES: usize = 32;
 
-/// A message's tail with a note added, and the matching length fields for [`Message`].
+/// A message's tail (its wire bytes after the subject) with a note added, and the matching length
+/// fields for [`Message`].
 #[derive(Clone, Debug)]
 pub(in crate::router) struct NotedTail {
     copied: Copied,
@@ -71,8 +73,8 @@ impl LinkPolicy {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Writes messages to a leaf node or hub, adding a note to each that needs one if it fits the
-    /// size limit.
+    /// Writes messages to a leaf node or hub. Adds a note to each message that needs one, unless
+    /// the note would push it over the link's size limit.
     #[inline(never)]
     pub(super) fn write_with_note<'p>(
         &mut self,
@@ -107,8 +109,8 @@ impl<W: Watch> Delivering<'_, W> {
         is_wanted
     }
 
-    /// A message's tail with a note, if it needs one. If the message `is_alone` in its batch, the
-    /// tail is encoded once for all links.
+    /// A message's tail with a note, if it needs one. `is_single` means that the message is alone
+    /// in its batch. The tail is then encoded once for all links.
     fn noted_tail(
         &mut self,
         message: &Message<'_>,

@@ -1,12 +1,14 @@
 //! Replicates the subscriptions behind a link into the interest tables of all shards. *Runs when
 //! the link announces a change.*
 //!
-//! Each shard that is prepared for links has its own interest tables, and is called a *reader*. It
-//! learns of other shards' clients as any shard does. It learns of their links through the
-//! announcements here, which arrive before any message that is published later.
+//! Each shard that can host links has its own interest tables, and is called a *reader*. The tables
+//! hold a weight (a number of subscriptions) for each name (a pattern and an optional queue group).
+//! A reader learns the subscriptions of other shards' clients as any shard does. It learns those
+//! behind their links through the announcements here, which arrive before any message that is
+//! published later.
 //!
 //! Invariant: a reader is sent a change only if it has the previous weight. A new reader is sent a
-//! link's names in order, and changes only to the names that it already has.
+//! link's names in order, and is sent changes only for the names that it already has.
 
 use super::interest_table::{self, Name, WeightChange};
 use super::interest_updates::entry_of;
@@ -142,8 +144,8 @@ pub fn relay(
 pub fn end_some_relayed(router: &mut Router, relayed: &mut Relayed) -> bool {
     while !relayed.weights.is_empty() {
         if router.links.owes_readers(relayed) {
-            // Inform new readers first: a link that was sent these names may migrate to one, which
-            // must then see their removal.
+            // Inform new readers first: a link that was sent these names may migrate to a new
+            // reader, which must then see their removal.
             inform_readers(router, relayed);
         } else if let Some((key, before)) = relayed.weights.pop_first() {
             router.interest.budget.charge(price::OPERATION);
@@ -209,6 +211,7 @@ fn broadcast_weight_change(
 
 /// Applies a change that another shard announced in `broadcast_weight_change`.
 pub(in crate::router) fn apply_weight_change(router: &mut Router, wants: &InterestUpdate<'_>) {
+    // The update's `queue` field carries the encoded change, not a queue name.
     let mut facts = wants.queue;
     let [readers, source, before] = facts.numbers().expect("a shard has packed them");
     if !ShardSet::from_bits(readers).contains(router.lanes.shard()) {

@@ -2,14 +2,14 @@
 //!
 //! Between clusters, interest and messages use different connections, so a request can overtake the
 //! subscription for its reply. The requester's server therefore prefixes the reply subject with a
-//! *mark*. A **reply route** stands in for the subscription until it arrives, or for two seconds. A
-//! reply that uses the route gets the mark again.
+//! *mark*. A **reply route** stands in for the subscription until the subscription arrives, for at
+//! most two seconds. A reply that uses the route gets the mark again.
 //!
-//! nats-server sends a marked reply only to that one gateway, and the requester's server publishes
-//! it for all other recipients. Trunkline publishes it normally, so a marked reply from Trunkline
-//! is not published again. A marked reply for a nats-server that has other recipients takes a
-//! **detour**: it goes only to that gateway, and the others receive what the requester's server
-//! publishes.
+//! nats-server sends a marked reply only to the gateway that the mark identifies, and the
+//! requester's server publishes it for all other recipients. Trunkline publishes it normally, so a
+//! marked reply from Trunkline is not published again. If the requester's server is a nats-server
+//! and the reply has other recipients, the reply takes a **detour**: it goes only to that gateway,
+//! and the others receive what the requester's server publishes.
 //!
 //! The request, the link and the responder may be on three different shards. So the request's shard
 //! announces the reply route before it forwards the request, and all shards expire it at the same
@@ -37,7 +37,8 @@ pub(super) struct ReplyRoutes {
     all: BTreeMap<Box<[u8]>, Vec<PendingRoute>>,
     /// The number of routes per link.
     counts: BTreeMap<LinkName, usize>,
-    /// The expiry queue. It may include routes that were already removed.
+    /// Expiry time, link, account and reply subject of each route, in the order of insertion. It
+    /// may include routes that were already removed.
     ends: VecDeque<(Now, LinkName, AccountId, Box<[u8]>)>,
 }
 
@@ -128,8 +129,8 @@ pub fn begin_reply_route(
     let is_gateway = leaf.is_none();
     // nats-server does not republish the responses of service imports.
     let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
-    // Only the link's shard knows whether the reply route has been replaced. What it announced to
-    // this shard may not be on the lane to the responder's shard yet.
+    // Only the link's shard knows whether the reply route has been replaced. An announcement that
+    // this shard has received from it may not have been queued for the responder's shard yet.
     let is_here = router.links.named(name).is_some();
     let routes = router.links.reply_routes();
     if routes.is_none_or(|routes| is_here && routes.find(name, account, reply).is_some()) {
@@ -174,6 +175,7 @@ fn recipients_of_reply(
 pub(in crate::router) fn apply_reply_route(router: &mut Router, wants: &InterestUpdate<'_>) {
     let account = wants.layer.account();
     let reply = wants.pattern;
+    // The update's `queue` field carries the encoded route, not a queue name.
     let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
     let numbers = facts.numbers().expect("they follow the mark");
     let [number, is_accepted_leaf, is_detour, ends_at] = numbers;

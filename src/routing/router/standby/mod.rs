@@ -1,8 +1,9 @@
 //! Shards that have never had a session share one table of the other shards' subscriptions
-//! (docs/decisions/0052). *Runs for each parcel of announcements, on those shards only.*
+//! (docs/decisions/0052). *Runs on those shards only, for each parcel (a batch sent between shards)
+//! of subscription announcements.*
 //!
 //! ```text
-//!          the preceding shard gets its first session;            a chore replays
+//!          the preceding shard gets its first session;            a job replays
 //!          this shard takes a snapshot of the table               the snapshot
 //! Sharing ---------------------------------------------> Replaying ---------------> Ready
 //! ```
@@ -13,8 +14,9 @@
 //!
 //! Invariants
 //! - A shard is ready before it looks up a subject, and then stays ready.
-//! - Each announcement reaches a shard's index exactly once: through its snapshot or from its lane.
-//!   All shards get the same parcels from a peer, so a parcel's stamp determines which.
+//! - Each announcement reaches a shard's index exactly once: through its snapshot or from its lane
+//!   (the queue from the announcing shard). All shards get the same parcels from a peer, so the
+//!   time at which a parcel was sealed determines which of the two applies.
 #![allow(
     clippy::disallowed_types,
     reason = "only shards without sessions take the lock, so no client waits for it"
@@ -40,7 +42,7 @@ pub const FIRST_STANDBY_SHARD: ShardId = ShardId(4);
 /// The number of copy-on-write parts in the table. A part is copied in one step if it changes while
 /// a snapshot shares it.
 const PARTS: usize = 1024;
-/// The number of updates replayed per chore slice.
+/// The number of updates replayed per job slice.
 const REPLAY_BATCH: usize = 64;
 
 /// A server's shared table. It is freed when the last shard leaves standby.
@@ -54,7 +56,7 @@ pub struct SharedInterest {
 #[derive(Clone, Debug)]
 struct Table {
     parts: Vec<Arc<HashTable<Update>>>,
-    /// Per shard, the stamp of its last parcel that was applied to the table.
+    /// Per shard, the seal time of its last parcel that was applied to the table.
     stamps: Vec<Now>,
     hasher: Keyed,
 }
@@ -75,7 +77,7 @@ struct Update {
 #[derive(Debug, Default)]
 pub(super) struct Standby {
     stage: Stage,
-    /// The stamps of the shard's snapshot. Empty without one.
+    /// The table's `last_sealed_at` when this shard took its snapshot. Empty without a snapshot.
     stamps: Vec<Now>,
     /// Whether the parcel being processed is already in the table or the snapshot.
     is_parcel_known: bool,
@@ -202,8 +204,8 @@ impl Iterator for Replay {
     }
 }
 
-/// Called by each new shard before its first drain. Shards below `first` only record their
-/// successor.
+/// Called by each new shard before it first reads from its lanes. Shards below `first` only record
+/// their successor.
 pub fn begin(router: &mut Router, shared: SharedInterest) {
     let own = router.lanes.shard();
     let next = router.lanes.peers().find(|peer| *peer > own);
@@ -233,7 +235,8 @@ fn share(shared: &SharedInterest, from: ShardId, parcel: &Parcel) {
     }
 }
 
-/// Returns whether the update will reach the shard's index through a replay, rather than now.
+/// Returns `true` if the update will reach the shard's index through a replay, so that the caller
+/// must not apply it now. Queues the update if a replay is in progress.
 #[inline]
 pub(super) fn defers(router: &mut Router, from: ShardId, wants: &InterestUpdate<'_>) -> bool {
     if router.standby.is_parcel_known {

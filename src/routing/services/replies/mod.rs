@@ -7,8 +7,8 @@
 //! so finding an entry takes one lookup, and a responder cannot guess another entry's subject.
 //!
 //! Invariants
-//! - Each entry is in the list for its threshold, oldest first, so expired entries are at the
-//!   front.
+//! - Each entry is in the list for its threshold (the export's response timeout), oldest first, so
+//!   expired entries are at the front.
 //! - Each entry is in the index by importing account and reply subject.
 //! - The number and size of the entries are limited, per importing account and in total. At a
 //!   limit, new entries are rejected and existing ones stay.
@@ -33,12 +33,14 @@ use trunkline_base::slab::Slab;
 use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, Pattern, is_imported_reply, matches};
 use trunkline_configuration::model::ResponseKind;
 
+/// The null key in the linked lists.
 const NONE: u32 = u32::MAX;
 
 /// The last token of a measured response's subject.
 const MEASURED: &[u8] = b".T";
-/// The length of a number: a 32-bit key and a 64-bit random part. Every responder knows the prefix,
-/// and an entry may be pending for minutes, so 32 random bits could be brute-forced.
+/// The length of the number in a reply subject, in base-62 digits: a 32-bit key (`TOKEN_LEN`) and a
+/// 64-bit random tag (`TAG_LEN`). Every responder knows the prefix, and an entry may be pending for
+/// minutes, so 32 random bits could be brute-forced.
 const NUMBER_LEN: usize = TOKEN_LEN + TAG_LEN;
 const TOKEN_LEN: usize = 6;
 const TAG_LEN: usize = 11;
@@ -67,8 +69,8 @@ pub(super) struct Replies {
     bytes_of: Vec<usize>,
     /// Bytes of all entries.
     bytes: usize,
-    /// The subjects and importing accounts of removed pulls that have not been announced to the
-    /// shards yet.
+    /// The subjects and importing accounts of removed pull requests whose end has not been
+    /// announced to the other shards yet.
     ended_pulls: Vec<(Vec<u8>, AccountId)>,
     expired: ExpiredReplies,
 }
@@ -89,7 +91,7 @@ pub(super) struct PendingResponse {
     pub(super) measured: Option<Box<Measured>>,
     /// Whether the request is a pull from a consumer, whose requester is announced to all shards.
     pub(super) is_pull: bool,
-    /// Set for a request that an account's JetStream may refuse.
+    /// Set for a request that an account's JetStream may reject.
     pub(super) asked: Option<Box<Asked>>,
 }
 
@@ -178,8 +180,8 @@ impl Replies {
         if self.bytes_of.len() <= account {
             self.bytes_of.resize(account + 1, 0);
         }
-        // An account may hold at most as many bytes as are still free. So some always remain,
-        // however many accounts collude.
+        // An account may hold at most as many bytes as are still free. So some bytes always remain
+        // free, however many accounts collude.
         let free = RESPONSES_BYTES_MAX - self.bytes;
         let share = RESPONSES_OF_ACCOUNT_BYTES_MAX.min(free);
         if self.entries.len() >= self.max || self.bytes_of[account] + bytes > share {
@@ -306,8 +308,9 @@ impl Replies {
         self.ended_pulls.pop()
     }
 
-    /// The account and reply subject to which an entry's responses go. In a chain of imports, skips
-    /// the entries that other shards do not know.
+    /// The account and reply subject to which an entry's responses go. In a chain of imports,
+    /// follows the reply subjects back towards the original requester. It stops at a pull, because
+    /// other shards know the entries of pulls only.
     pub(super) fn requester(&self, key: u32) -> (AccountId, &[u8]) {
         let mut requester = self.entries[key].awaited.requester();
         while let Some(earlier) = self
@@ -332,7 +335,8 @@ impl Replies {
         if self.expiry(key) > now {
             return None;
         }
-        // A long pull ends with a status message, and losing that is harmless.
+        // An expired pull is not recorded. A long pull ends with a status message, and losing that
+        // is harmless.
         if !self.entries[key].awaited.is_pull {
             self.expired.insert(self.subject(key), now);
         }

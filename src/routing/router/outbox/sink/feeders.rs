@@ -1,7 +1,8 @@
 //! Tracks the clients that feed a queue while it is too long. *Off the hot path.*
 //!
-//! A client is paused only after it has added a significant amount. So a client that waits for each
-//! response, and all its other traffic, is not held up by another client's flood.
+//! A client is paused only after it has added a significant amount. So one client's flood does not
+//! pause a client that waits for each response. A pause would also delay all other traffic of that
+//! client.
 
 use crate::lanes::{Origin, Sender};
 use std::collections::{BTreeMap, VecDeque};

@@ -1,4 +1,7 @@
-//! The storage format of messages in a sink. *Hot path* of streams.
+//! The storage format of messages in a sink (the input queue of a session without a socket). *Hot
+//! path* of streams.
+//! A message's *tail* is its wire bytes after the subject: the rest of the control line, the
+//! headers and the payload.
 
 use crate::lanes::{Origin, Sender, Ticket};
 use bytes::Bytes;
@@ -8,9 +11,10 @@ use trunkline_base::subject::Subject;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::publish_batch::{PublishBatch, offsets};
 
-/// The trace context of a traced message in a sink. Only the session learns the message's outcome,
-/// in a later step. So the delivery carries a share of the trace's weight, as a copy for another
-/// shard does, and the session reports with that share.
+/// The trace context of a traced message in a sink.
+/// The message's outcome is only known later, when the session processes it. So the delivery
+/// carries a share of the trace's weight, as a copy for another shard does, and the session returns
+/// that share with its report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamTicket {
     /// The publisher's shard.
@@ -59,7 +63,7 @@ pub struct SinkMessage<'a> {
     pub is_refused: bool,
 }
 
-/// The parts of a message that vary within its span.
+/// The parts of a message that vary within its span (a run of messages for one subscription).
 #[derive(Clone, Copy, Debug)]
 pub struct SinkParts<'a> {
     pub subject: Subject<'a>,
@@ -179,6 +183,7 @@ impl SinkBatch {
         let (Some(first), Some(last)) = (batch.places.first(), batch.places.last()) else {
             return 0;
         };
+        // The range from the first message's subject to the end of the last message's payload.
         let from = offsets(first)[0];
         let to = offsets(last)[5];
         let before = self.bytes;

@@ -10,7 +10,7 @@
 //!
 //! Invariants
 //! - Messages are read in the order in which they arrived.
-//! - Above its share, a sink pauses the clients that fill it, until it has drained.
+//! - Above `OUTBOX_SHARE_BYTES`, a sink pauses the clients that fill it, until it has drained.
 //! - Above [`BYTES_MAX`], it keeps only what is needed for an error response. At twice that, it
 //!   accepts nothing.
 
@@ -62,6 +62,7 @@ struct Sink {
     credit: usize,
     /// Whether the session has been notified of pending messages, or is about to be.
     is_announced: bool,
+    /// Whether the sink is on the `heavy` work list, because it holds at least a full batch.
     is_heavy: bool,
     feeders: Feeders,
     gates: Vec<SinkGate>,
@@ -200,8 +201,8 @@ impl Outboxes {
         !self.sinks.unread.is_empty()
     }
 
-    /// Takes the steps that a heavy sink's session may spend immediately. They are charged to the
-    /// work that filled the sink.
+    /// Takes the budget steps that a sink's session may spend immediately, once the sink holds a
+    /// full batch. The steps are charged to the work that filled the sink.
     pub fn take_credit(&mut self, slot: Slot) -> u32 {
         let sink = self.sinks.of(slot);
         sink.is_heavy = false;
@@ -246,8 +247,8 @@ pub(in crate::router) fn sink_key(sid: &[u8]) -> u64 {
     sid.iter().fold(0, add)
 }
 
-/// Whether a message wraps a client's request in a server's request. Its reply subject is then in
-/// the payload, so an error could not reach the client.
+/// Whether a message wraps a client's request in a server's request. The client's reply subject is
+/// then in the payload, so an error could not reach the client.
 #[cold]
 fn has_reply_in_payload(subject: &[u8]) -> bool {
     orphans::is_for_leader(orphans::original(subject).unwrap_or(subject))

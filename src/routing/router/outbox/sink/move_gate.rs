@@ -1,10 +1,12 @@
-//! Sink gates, for streams that migrate to another shard. *Per migration, not per message.*
+//! Gates that filter the input of a sink (the queue of a session without a socket), for streams
+//! that migrate to another shard. *Per migration, not per message.*
 //!
 //! During a migration, a stream has subscriptions on two shards. One gate admits the messages from
 //! some source shards, and the other gate admits the rest.
 //!
-//! A queue group delivers a message to only one of the two. So the old shard's member rejects it
-//! when its gate is closed, and the group redirects it. The new shard's member has no gate.
+//! A queue group delivers a message to only one of the two. So the old shard's member rejects the
+//! message when its gate is closed, and the group picks another member. The new shard's member has
+//! no gate.
 
 use crate::router::Outboxes;
 use trunkline_base::ids::{ShardId, ShardSet, Slot};
@@ -18,11 +20,14 @@ pub struct SinkGate {
     pub keys: Vec<u64>,
     /// The subset of `keys` that are queue group members.
     pub members: Vec<u64>,
+    /// The source shards whose messages pass the gate.
     pub lets_in: ShardSet,
 }
 
-/// Returns `Some` if a message from `source` is for the subscription's counterpart on another
-/// shard. The value says whether the counterpart gets its own copy.
+/// Returns `None` if the subscription `key` accepts a message from `source`.
+/// Otherwise, the message is for the subscription's counterpart on another shard. `Some(true)`
+/// means that the counterpart gets its own copy. `Some(false)` means that the queue group must
+/// redirect this one.
 #[cold]
 pub(super) fn keeps_out(gates: &[SinkGate], key: u64, source: ShardId) -> Option<bool> {
     let mut closed = gates.iter().filter(|gate| !gate.lets_in.contains(source));
