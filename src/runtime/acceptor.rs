@@ -30,7 +30,8 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of connections to accept and close when out of descriptors. More than a listen
 /// backlog usually holds.
 const CLOSED_AT_ONCE: usize = 4096;
-/// At most half of the descriptors beyond this many are reserved for the store and the routes.
+/// The reserve for the store and the routes is capped at half of what remains of the descriptor
+/// limit after subtracting this many.
 const DESCRIPTORS_LEFT_MIN: u64 = 48;
 
 /// The server's listening sockets, which shard 0 owns.
@@ -53,7 +54,8 @@ pub struct ListeningSocket {
     pub callers: ListenerRole,
 }
 
-/// The connection count from which an MQTT client goes to the shard with the fewest connections.
+/// Once the server has this many connections, a new MQTT client goes to the shard with the fewest
+/// connections.
 const PACKED_DEVICES_MAX: u64 = 256;
 
 /// The kind of peer that connects to a listener. Leaf nodes do not count against `max_connections`.
@@ -79,7 +81,7 @@ pub enum ListenerKind {
 pub(super) struct Acceptor {
     listeners: Vec<Listener>,
     bells: Doorbells,
-    /// Set with `placement: pack`.
+    /// Set with `placement: pack`, which keeps connections on as few shards as possible.
     newcomers: Option<ConnectionPlacer>,
     /// With `placement: spread`, the shard for the next connection that may be a leaf node.
     next_for_leaf: ShardId,
@@ -88,7 +90,7 @@ pub(super) struct Acceptor {
     handed: Vec<u64>,
     next_number: u64,
     /// An exclusive upper bound on the descriptors of connections. The kernel allocates the lowest
-    /// free descriptor, so a higher one means that few are left.
+    /// free descriptor, so a descriptor at or above this bound means that few are left.
     descriptors_max: u64,
     /// When the descriptor shortage was last logged.
     told_at: Option<Now>,
@@ -149,6 +151,8 @@ impl Acceptor {
             next_for_leaf: ShardId(0),
             connections_max: u64::from(connections_max),
             next_number: 0,
+            // Cap the reserve at half of the usable descriptors, but keep at least the base
+            // reserve.
             descriptors_max: limit
                 - reserved
                     .min(limit.saturating_sub(DESCRIPTORS_LEFT_MIN) / 2)
@@ -229,7 +233,8 @@ impl Acceptor {
                 continue;
             }
             let mut waiting = Some(Directive::KeepAtMost(most));
-            // Retry, as the supervisor does: a full mailbox is being drained.
+            // Retry until the directive fits, as the supervisor does. The shard is draining its
+            // mailbox, so the wait is short.
             while let Some(directive) = waiting.take() {
                 waiting = self.bells.tell(ShardId(shard), directive);
                 std::thread::yield_now();
@@ -291,7 +296,7 @@ impl Acceptor {
         }
     }
 
-    /// Like `accepted`, for a connection handed over by the HTTP thread.
+    /// Like `handle_accept`, for a connection handed over by the HTTP thread.
     pub(super) fn take(
         &mut self,
         accepted: Accepted,
@@ -354,8 +359,8 @@ impl Acceptor {
             Some(newcomers) if callers != ListenerRole::Devices || total < PACKED_DEVICES_MAX => {
                 newcomers.place(has_tls, now)
             }
-            // Use round robin: a leaf node stops counting at its login, so its shard would always
-            // have the fewest.
+            // Use round robin: a leaf node no longer counts as a connection once it has logged in,
+            // so its shard would always seem to have the fewest.
             None if matches!(callers, ListenerRole::Both | ListenerRole::Leafs) => {
                 let shard = self.next_for_leaf;
                 let is_last = shard.index() + 1 == self.handed.len();
@@ -366,6 +371,8 @@ impl Acceptor {
         }
     }
 
+    /// Whether the socket's descriptor lies in the range that is reserved for the store and the
+    /// routes.
     fn is_reserved(&self, socket: &OwnedFd) -> bool {
         u64::try_from(socket.as_raw_fd()).is_ok_and(|number| number >= self.descriptors_max)
     }
@@ -448,7 +455,7 @@ fn origin(socket: &OwnedFd, kind: ListenerKind) -> Option<PeerAddress> {
     }
 }
 
-/// The connection count of each shard after closing `closed` connections, each on the shard that
+/// The connection count of each shard after closing `excess` connections, each on the shard that
 /// then has the most.
 fn even_shares(mut shares: Vec<u64>, closed: u64) -> Vec<u64> {
     for _ in 0..closed {

@@ -39,7 +39,7 @@ pub struct Counted {
 
 #[derive(Default)]
 struct ChangeQueue {
-    /// Accounts without clients have no entry.
+    /// The current client count of each account. Accounts without clients have no entry.
     clients: KeyMap<AccountId, u32>,
     changes: Vec<Counted>,
     /// The length of `changes` after the last merge.
@@ -47,8 +47,8 @@ struct ChangeQueue {
 }
 
 impl AccountChanges {
-    /// Counts a client that joined or left an account. Queues the change if an operator has
-    /// subscribed to it.
+    /// Counts a client that joined or left an account. Queues the change only if someone has
+    /// subscribed to the resulting events.
     pub fn note(&self, change: Change) {
         self.lock().note(change);
         if change.is_wanted {
@@ -96,8 +96,8 @@ impl ChangeQueue {
             account: change.account,
             clients,
         };
-        // There may be more accounts than the limit. In that case, merge only once it saves
-        // something.
+        // There may be more accounts than the limit, and merging cannot go below one entry per
+        // account. So merge again only once the queue has doubled.
         if self.changes.len() >= ACCOUNT_CHANGES_MAX.max(2 * self.merged) {
             self.merge();
         }

@@ -1,7 +1,7 @@
 //! Messages between threads: directives to the shards, and reports from them. *Control path.*
 //!
-//! A shard's mailbox is in `doorbell`. It is bounded, and a shard handles a few directives per
-//! turn.
+//! A shard's mailbox is in `doorbell`. It is bounded, and a shard handles a few directives per turn
+//! (one pass of its event loop).
 
 use super::pulse::PumpStats;
 use super::pump::socket_move::MovedConnection;
@@ -34,7 +34,8 @@ pub enum Directive {
     Adopt(Arrival),
     /// For shard 0: assign this connection from the HTTP thread to a shard.
     Place(Accepted),
-    /// This connection's check has finished.
+    /// This connection's check (slow work for another thread, such as verifying a password) has
+    /// finished.
     Checked(ConnectionId, CheckResult),
     /// This connection's check was evicted to make room for one from another address.
     Unchecked(ConnectionId),
@@ -60,6 +61,7 @@ pub enum Directive {
     ReplicaLink(Box<NewLink<ReplicaLinkInfo>>),
     /// Apply a command to the link with this number.
     Order(ClientNumber, LinkCommand),
+    /// Run a command from the system services.
     Run(CommandRequest),
     /// Move a client to another shard.
     Move(MoveRequest),
@@ -67,6 +69,7 @@ pub enum Directive {
     TakeOver(Box<MovedConnection>),
     /// The rest of a migrated connection's outbox.
     Complete(Box<Rest>),
+    /// Respond to a monitoring query.
     Answer(SurveyRequest),
     /// Run a function on the shard: to let the archive list or read streams, or to count another
     /// thread's failure.
@@ -75,10 +78,10 @@ pub enum Directive {
     SignOfLife,
     /// Run the next step of deleting all streams of the named account, and report the progress.
     PurgeAccount(Arc<str>, oneshot::Sender<Purging>),
-    /// Adopt streams that were not found at startup, and then drop the sender.
+    /// Adopt streams that were not found at startup, and then drop the sender to signal completion.
     Inherit(Vec<Inherited>, mpsc::Sender<Infallible>),
-    /// The server is about to stop: transfer the leadership of its streams. Send on the channel if
-    /// that has not finished yet.
+    /// The server is about to stop: transfer the leadership of its streams. The shard sends on the
+    /// channel if the transfer is still in progress.
     HandOver(mpsc::Sender<()>),
     /// The server is about to stop: respond to pending pull requests. Drop the sender once the
     /// other shards have the responses for their clients.
@@ -127,7 +130,8 @@ pub struct Accepted {
     /// The listener that accepted the connection.
     pub listener: ListenerId,
     pub origin: PeerAddress,
-    /// `None` if the socket is the client's own, and its handshake has not started.
+    /// The state of a handshake that the HTTP thread has already performed. `None` if the socket is
+    /// the client's own, and its handshake has not started.
     pub relayed: Option<Box<Relayed>>,
 }
 
@@ -145,7 +149,7 @@ pub struct Arrival {
 #[derive(Debug)]
 pub struct NewLink<Facts = LinkInfo> {
     pub socket: OwnedFd,
-    /// `None` without TLS and compression.
+    /// The TLS and compression layers between the socket and the session. `None` if there are none.
     pub stages: Option<Box<Stages>>,
     /// Bytes received after the handshake, already decoded by the stages.
     pub opened: Vec<u8>,
@@ -235,7 +239,7 @@ pub struct WaitingLogin {
     pub connection: ConnectionId,
 }
 
-/// A check for the `lookup` thread: an auth callout, a token or an inquiry.
+/// A check for the `lookup` thread: an auth callout, a token or a JetStream lookup.
 pub type LookupJob = (WaitingLogin, Check);
 
 /// A message from a shard to the supervisor.

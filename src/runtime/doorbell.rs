@@ -20,7 +20,8 @@ const DIRECTIVES_MAX: usize = 4096;
 /// The interval at which a blocked sender retries a full mailbox.
 const MAILBOX_WAIT: Duration = Duration::from_millis(1);
 
-/// Handles through which other threads wake shards and send them directives.
+/// Handles through which other threads wake shards and send them directives (commands), which queue
+/// in each shard's mailbox.
 #[derive(Clone, Debug)]
 pub struct Doorbells {
     shards: Arc<[Bell]>,
@@ -134,8 +135,8 @@ impl Doorbells {
         }
     }
 
-    /// Wakes the sleeping ones among `shards`, after a push to their lanes. Unused shards in
-    /// `unhurried` are left asleep.
+    /// Wakes those of `shards` that are asleep, after messages were pushed to them. A shard in
+    /// `lazy_shards` is left asleep if it has no sessions.
     #[inline]
     pub(super) fn wake(&self, shards: ShardSet, unhurried: ShardSet) {
         if shards.is_empty() {
@@ -207,8 +208,11 @@ impl Doorbells {
 }
 
 impl Bell {
-    /// Concurrent senders may each exceed the limit by one.
+    /// Sends a directive unless the mailbox is full. Concurrent senders may each exceed the limit
+    /// by one.
     fn try_send(&self, directive: Directive) -> Result<(), TrySendError<Directive>> {
+        // If the shard is gone, skip the limit, so that the send reports `Disconnected` and not
+        // `Full`.
         let has_reader = Arc::strong_count(&self.unread) > 1;
         if has_reader && self.unread.load(Ordering::Relaxed) >= DIRECTIVES_MAX {
             return Err(TrySendError::Full(directive));

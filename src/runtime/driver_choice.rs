@@ -1,9 +1,9 @@
 //! Chooses the shards' I/O driver. *At startup, and at a shard's first session.*
 //!
 //! A shard only learns whether there is enough lockable memory by building its ring. So with `io:
-//! auto`, the first shards try, wait for each other, and all fall back to epoll if any failed. A
-//! shard on standby waits on epoll, which takes almost no memory, and stays on it if it cannot get
-//! a ring when it needs one.
+//! auto`, the shards that start active each try, wait for each other, and all fall back to epoll if
+//! any failed. The other shards are on standby until their first session. They wait on epoll, which
+//! takes almost no memory, and stay on it if they cannot get a ring later.
 #![allow(
     clippy::disallowed_methods,
     reason = "a shard that has not begun may wait, and looks at the clock for that"
@@ -79,7 +79,8 @@ impl DriverChoice {
         }
     }
 
-    /// Builds the engine of a shard. Each shard calls this once.
+    /// Builds the engine of a shard: its driver and, with io_uring, its executor. Each shard calls
+    /// this once.
     pub(super) fn build(&self, shard: ShardId) -> Result<Engine, String> {
         let wanted = self.0.wanted;
         let deadline = Instant::now() + locked_memory_wait(wanted);

@@ -17,7 +17,8 @@ use trunkline_routing::router::standby::FIRST_STANDBY_SHARD;
 
 /// Period of glommio's preemption timer, long enough to disable it. If the timer fires before the
 /// executor polls its task queues, the executor parks with a runnable task and is never woken
-/// (docs/decisions/0002). The pump is the only task, so nothing needs to be preempted.
+/// (docs/decisions/0002). The shard's event loop is the only task, so nothing needs to be
+/// preempted.
 const PREEMPT_EVERY: Duration = Duration::from_secs(3600);
 /// Memory that glommio registers for its own file I/O, which the broker does not use.
 const FILE_MEMORY: usize = 64 * 1024;
@@ -25,13 +26,14 @@ const FILE_MEMORY: usize = 64 * 1024;
 /// kernel once per process with a small ring and caches a failure, so a temporary shortage of
 /// locked memory would disable io_uring until the next restart.
 const PROBE_MEMORY: usize = 32 * 1024;
-/// How long a shard waits for lockable memory. `LOCKED_MEMORY_EVERY` is the retry interval. After a
-/// process exits, the kernel keeps charging its locked memory for a while, for seconds on a busy
-/// machine. A restart is quicker than that.
+/// How long a shard waits for lockable memory. `LOCKED_MEMORY_RETRY_INTERVAL` is the retry
+/// interval. After a process exits, the kernel keeps charging its locked memory for a while, for
+/// seconds on a busy machine. A restarted broker may therefore find its predecessor's memory still
+/// charged.
 const LOCKED_MEMORY_WAIT_MAX: Duration = Duration::from_secs(10);
 const LOCKED_MEMORY_EVERY: Duration = Duration::from_millis(20);
-/// The same wait when epoll is available as a fallback. Every start with too low a limit takes this
-/// long.
+/// The timeout when epoll is available as a fallback. It is shorter, because it delays every start
+/// on a machine whose limit is too low.
 const LOCKED_MEMORY_WAIT_AUTO: Duration = Duration::from_secs(3);
 
 /// A shard's kernel resources. They stay on the thread that built them.

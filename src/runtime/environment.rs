@@ -18,15 +18,17 @@ use trunkline_routing::links::LinkEvent;
 /// The handles and settings shared by all shards.
 #[derive(Clone, Debug)]
 pub struct Environment {
+    /// Wakes other shards, and sends them directives.
     pub bells: Doorbells,
     pub driver_choice: DriverChoice,
+    /// Carries reports to the main thread.
     pub reports: Reports,
     pub logger: Logger,
     pub passwords: PasswordWorkers,
     pub lookup_jobs: tokio::sync::mpsc::Sender<LookupJob>,
     /// Carries link events to the cluster membership.
     pub link_news: UnboundedSender<(ClientNumber, LinkEvent)>,
-    /// Set with JetStream.
+    /// The threads that do file I/O. `None` without JetStream.
     pub store: Option<StoreWorkers>,
     pub clock: Clock,
     pub idle_policy: IdlePolicy,
@@ -34,6 +36,6 @@ pub struct Environment {
     /// Carries stream events to the monitor.
     pub history: tokio::sync::mpsc::Sender<Box<trunkline_jetstream::history::Event>>,
     pub listener_policies: ListenerPolicies,
-    /// Set with `placement: pack`.
+    /// The load of each shard, for balancing. `None` unless `placement: pack` is set.
     pub loads: Option<Loads>,
 }

@@ -7,13 +7,14 @@
 //! - **Spin** (busy-poll) if the next message nearly always arrives within the spin budget, as with
 //!   a client that waits for each response. If messages arrive at random times, as from many
 //!   independent clients, spinning would waste the core. The shard also does not spin while several
-//!   conversations are active, because one wakeup then serves several of them. Waits for the disk
-//!   are tracked separately, so a client that waits for each stream ack finds the shard awake.
+//!   request-response exchanges are active, because one wakeup then serves several of them. Waits
+//!   for the disk are tracked separately, so a client that waits for each stream ack finds the
+//!   shard awake.
 //! - **Linger** if many messages arrive a few at a time and no client is waiting for a response.
 //!   Lingering is a short sleep that single messages do not interrupt. Each turn then finds several
-//!   messages, and no thread pays for waking the shard. The shard also lingers after a turn with
-//!   few messages, but not if another shard has already batched its messages. The lower the message
-//!   rate, the shorter it lingers.
+//!   messages, and no thread pays for waking the shard. The shard also lingers after a turn (one
+//!   pass of its event loop) with few messages, unless they came from another shard that had
+//!   already batched them. The lower the message rate, the shorter it lingers.
 //! - **Sleep** otherwise, until an event arrives.
 
 use std::time::Duration;
@@ -38,8 +39,8 @@ const MESSAGE_BYTES: u64 = 256;
 /// and their deliveries. With fewer, it would only add delay.
 const GATHERED_MIN: f64 = 4.0;
 /// With more messages than this between two idle moments, or more received bytes than
-/// `GATHERED_BYTES_MAX`, lingering gains little. Senders that fast would fill the sleeping shard's
-/// lanes and socket buffers, and have to wait.
+/// `MAX_BATCHED_BYTES`, lingering gains little. Senders that fast would fill the sleeping shard's
+/// incoming queues and socket buffers, and have to wait.
 const GATHERED_MAX: u64 = 2048;
 const GATHERED_BYTES_MAX: u64 = 256 * 1024;
 /// How long a shard stops lingering after most lingers gathered nothing.
@@ -47,8 +48,8 @@ const HOLD_OFF: Duration = Duration::from_millis(50);
 /// The shard lingers only if at most one in this many arrivals is part of a request-response
 /// exchange.
 const TALK_SHARE: u64 = 64;
-/// The average number of messages per parcel at which another shard is considered to have batched
-/// them already.
+/// The average number of messages per parcel (a batch from another shard) at which another shard is
+/// considered to have batched them already.
 const GATHERED_PARCEL: u64 = 4;
 /// How often the shard decides whether to linger.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
@@ -62,8 +63,8 @@ const DISK_SPIN_FACTOR: u32 = 6;
 const ODDS_MAX: i8 = 16;
 /// The score at which the shard spins.
 const ODDS_GOOD: i8 = 8;
-/// The score lost for a long idle period, where a short one gains 1. So eight in nine must be
-/// short.
+/// The score lost for a long idle period. A short period gains 1, so the score only holds if eight
+/// in nine periods are short.
 const LONG_PERIOD: i8 = 8;
 
 /// How long a shard may spin and linger (`spin_us`, `linger_us`). Zero disables either.
@@ -88,7 +89,7 @@ pub(super) struct Idle {
     lingers: bool,
     /// How long a linger lasts.
     period: Duration,
-    /// Whether at most one conversation was active recently.
+    /// Whether at most one request-response exchange was active recently.
     is_alone: bool,
     looked_at: Now,
     /// This thread's CPU time at the last decision.
@@ -112,10 +113,10 @@ pub(super) struct Activity {
     pub(super) arrivals: u64,
     pub(super) bytes: u64,
     /// The arrivals that followed a send on the same connection, so the client may have been
-    /// waiting for it.
+    /// waiting for that send.
     pub(super) talks: u64,
-    /// The arrivals from a connection other than the previous two. In a conversation, two
-    /// connections alternate.
+    /// The arrivals from a connection other than the previous two. In a request-response exchange,
+    /// two connections alternate.
     strangers: u64,
     latest: [Option<ConnectionId>; 2],
     /// Messages received from other shards.
@@ -198,6 +199,7 @@ impl Idle {
         let arrivals = activity.arrivals - seen.arrivals;
         let talks = activity.talks - seen.talks;
         let parcels = activity.fed.parcels - seen.fed.parcels;
+        // All messages came from a single other shard.
         let is_fed_by_one = arrivals == 0 && activity.fed.changes == seen.fed.changes;
         if self.lingers && 2 * empty_moments > moments {
             // Messages arrive in bursts, and most lingers gathered nothing.

@@ -1,10 +1,10 @@
 //! Queues received bytes until their sessions process them, and schedules connections fairly. *Hot
 //! path.*
 //!
-//! The shard processes a connection's input until the connection has used up its share of the turn
-//! ([`trunkline_base::limits::TIME_SLICE_STEPS`]). The rest of its bytes wait. Connections that
-//! have not had a share since their bytes arrived go before those that need another one. So a
-//! flooding client waits for the others, and they do not wait for it.
+//! The shard processes a connection's input until the connection has used up its share of the turn,
+//! which is one pass of the event loop ([`trunkline_base::limits::TIME_SLICE_STEPS`]). The rest of
+//! its bytes wait. Connections that have not had a share since their bytes arrived go before those
+//! that need another one. So a flooding client waits for the others, and they do not wait for it.
 //!
 //! Invariants
 //! - A connection's bytes are processed in the order in which they arrived.
@@ -12,8 +12,8 @@
 //! - If some connections wait for a first share and others for a further one, neither group waits
 //!   for more than one turn of the other, plus one short turn.
 //! - A single share may take longer than a whole turn should. A *short turn* then follows, with
-//!   only the first shares of authenticated clients. So their responses wait for one long share,
-//!   and not for the next one too. Short turns are never consecutive.
+//!   only the first shares of authenticated clients. A response to such a client therefore waits
+//!   for at most one long share. Short turns are never consecutive.
 
 use super::driver::buffers::ReceiveBuffer;
 use rustix::io::Errno;
@@ -27,13 +27,15 @@ const SPARE_MAX: usize = 256;
 /// The connections with pending input.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
+    /// Connections that are waiting for their first share since their bytes arrived. Those in
+    /// `repeat_shares` have had one, and need another.
     first_helpings: VecDeque<ConnectionId>,
     second_helpings: VecDeque<ConnectionId>,
-    /// Whether this turn must start with a second share, because the previous turn gave none.
+    /// Whether this turn must start with a repeat share, because the previous turn gave none.
     owes_second: bool,
-    /// Whether this turn has given a second share.
+    /// Whether this turn has given a repeat share.
     has_heard_second: bool,
-    /// Whether this turn is a short one. `owes_short` says whether the next one will be.
+    /// Whether this turn is a short one. `owes_short_turn` says whether the next one will be.
     is_short: bool,
     owes_short: bool,
     /// The number of queued receive buffers.
@@ -56,7 +58,7 @@ pub(super) struct Waiting {
 pub(super) enum Part {
     /// Raw bytes from the socket.
     Received(Received),
-    /// Bytes for the session, which have passed all stages.
+    /// Bytes for the session, which have passed all stages (TLS, WebSocket, compression).
     Opened(Kept),
     /// Bytes that TLS has decrypted, for the next stage.
     Decrypted(Kept),
@@ -215,7 +217,7 @@ impl Inbox {
         self.owes_short = !self.is_short;
     }
 
-    /// Defers the next connection to a later turn if this one is short and its client has not
+    /// Defers connection `id` to a later turn if this turn is short and the client has not
     /// authenticated, because a login may be slow. Returns whether it was deferred.
     #[inline]
     pub(super) fn defers_login(

@@ -60,7 +60,7 @@ pub use {
     trunkline_disk as store, trunkline_os::clock, trunkline_os::machine, trunkline_os::progress,
 };
 
-// `tests/atomics` substitutes loom's atomics for `sleep_state` under this name.
+// `sleep_state` imports its atomics under this name, so that `tests/atomics` can substitute loom's.
 use std::sync::atomic;
 
 #[cfg(test)]

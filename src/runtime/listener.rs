@@ -31,6 +31,7 @@ pub fn open(host: &str, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     let wants_all = matches!(host, "0.0.0.0" | "::" | "[::]" | "");
     if wants_all {
         let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+        // Try a dual-stack socket, and fall back to IPv4 if the machine has no IPv6.
         match open_address(everywhere, true) {
             Err(error) if error.raw_os_error() == Some(Errno::AFNOSUPPORT.raw_os_error()) => {}
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
@@ -98,9 +99,9 @@ fn open_address(address: SocketAddr, dual: bool) -> io::Result<(OwnedFd, SocketA
 
 /// Retries `attempt` for a short time while the address is in use.
 ///
-/// After a process is killed, the kernel keeps its rings, and with them its listening socket, for
-/// some milliseconds or longer on a busy machine. A restarted broker finds its address in use
-/// during that time.
+/// After a process is killed, the kernel keeps its io_uring instances, and with them its listening
+/// socket, for some milliseconds (longer on a busy machine). A restarted broker finds its address
+/// in use during that time.
 pub(super) fn while_in_use(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let deadline = Instant::now() + IN_USE_WAIT_MAX;
     loop {

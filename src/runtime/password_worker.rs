@@ -7,7 +7,7 @@
 //! - A check whose client has disconnected is skipped, so clients that keep reconnecting do not
 //!   lengthen a queue.
 //! - Checks of the same password against the same hash share one comparison. So a service that
-//!   reconnects with a hundred connections costs only one.
+//!   reconnects with a hundred connections costs only one comparison.
 //! - The threads run at low priority, so shards take precedence on their cores.
 #![allow(
     clippy::disallowed_methods,
@@ -151,7 +151,8 @@ impl Waiting {
         true
     }
 
-    /// Evicts the newest check of the longest queue, if that queue has more than `own_len + 1`
+    /// Evicts the newest check of the longest queue, to make room in a queue of length `queue_len`.
+    /// Returns `false`, without evicting, unless the longest queue has more than `queue_len + 1`
     /// checks.
     fn make_room(&mut self, own_len: usize) -> bool {
         if self.refused.len() == PASSWORD_CHECKS_MAX {
@@ -201,6 +202,7 @@ impl Waiting {
             queue.jobs = left.into();
             same.extend(taken);
         }
+        // Drop the emptied queues, and recount.
         self.retain(|_| true);
         same
     }

@@ -1,8 +1,8 @@
 //! Queries the credentials of the process at the other end of a Unix socket. *Once per connection.*
 //!
 //! Why `unsafe`: it calls `getsockopt` with raw structures. rustix supports `SO_PEERCRED`, but its
-//! pid type cannot be 0, which the kernel returns for processes in another pid namespace. It does
-//! not support `SO_PEERGROUPS`.
+//! pid type cannot be 0, which the kernel returns for processes in another pid namespace. rustix
+//! also lacks `SO_PEERGROUPS`.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -10,7 +10,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use trunkline_base::peer_address::Peer;
 
-/// The initial buffer size, in groups. Few processes are in more.
+/// The initial buffer size, in groups. Few processes belong to more groups than this.
 const GROUPS_AT_ONCE: usize = 32;
 /// The kernel's limit on supplementary groups.
 const GROUPS_MAX: usize = 65_536;
@@ -52,8 +52,8 @@ fn groups(socket: BorrowedFd<'_>) -> io::Result<Vec<u32>> {
     let mut groups: Vec<libc::gid_t> = vec![0; GROUPS_AT_ONCE];
     loop {
         let mut len = length(size_of_val(&*groups));
-        // SAFETY: the kernel writes at most `len` bytes to `groups`, which has that size. Every
-        // number is a valid group.
+        // SAFETY: the kernel writes at most `len` bytes to `groups`, which has that size. Every bit
+        // pattern is a valid `gid_t`.
         let got = unsafe {
             libc::getsockopt(
                 socket.as_raw_fd(),

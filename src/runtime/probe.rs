@@ -48,6 +48,7 @@ pub fn examine(shards: Option<u8>, memory_limit: Option<u64>, pin: Pin, wanted: 
             findings.push(rehearsal(shards, rings, error));
         }
     }
+    // With `auto`, a problem with io_uring is only a warning, because epoll is the fallback.
     let is_warning = |finding: &mut Finding| wanted == Io::Auto && finding.remedy.is_some();
     let warnings: Vec<Finding> = findings.extract_if(.., is_warning).collect();
     findings.push(placement(shards, pin));
@@ -56,6 +57,7 @@ pub fn examine(shards: Option<u8>, memory_limit: Option<u64>, pin: Pin, wanted: 
         found,
         remedy: None,
     }));
+    // The server uses epoll if asked to, or if a shard that needs its ring at startup got none.
     if wanted == Io::Epoll
         || !warnings.is_empty() && !engine::gets_ring_later(ShardId(rings), wanted)
     {
@@ -171,8 +173,8 @@ fn io_uring() -> Finding {
     }
 }
 
-/// Builds a ring. It is small, because the kernel is slow to release its locked memory, which the
-/// shards need.
+/// Builds a test ring. On failure, returns the step that failed. The ring is small, because the
+/// kernel is slow to release its locked memory, which the shards need.
 fn try_ring() -> Result<(), (&'static str, io::Error)> {
     ring::builder()
         .setup_cqsize(16)

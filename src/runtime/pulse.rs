@@ -1,4 +1,5 @@
-//! The pump's statistics, updated at most once per turn. *Hot path.*
+//! Statistics of the pump (a shard's event loop), updated at most once per turn (one pass of that
+//! loop). *Hot path.*
 //!
 //! This module reads no clock. A busy turn is taken to last until the next one starts or the shard
 //! goes idle.
@@ -16,8 +17,9 @@ pub struct PumpStats {
     /// arrived.
     pub spins: u64,
     pub spins_paid: u64,
-    /// The number of times the shard lingered.
+    /// The number of times the shard lingered: slept briefly so that messages could accumulate.
     pub lingers: u64,
+    /// The number of times the shard went to sleep.
     pub parks: u64,
     /// The number of receives that returned data.
     pub reads: u64,

@@ -23,14 +23,14 @@ const LAST_ACK_AT: usize = 56;
 /// The offset of `tcpi_snd_wnd`, present since Linux 5.4.
 const WINDOW_AT: usize = 228;
 const INFO_BYTES: usize = WINDOW_AT + 4;
-/// The probe count at which a peer with an open window is unresponsive. The kernel then counts the
-/// packets that it could not send as probes.
+/// The probe count at which a peer with an open window is considered unresponsive. With an open
+/// window, the kernel counts as probes the packets that it could not send.
 const PROBES_MIN: u8 = 2;
-/// The same for a closed window. A kernel rate-limits its responses to probes, so it may skip one
-/// while the next is in flight.
+/// The same for a closed window. It is higher, because the peer's kernel rate-limits its responses
+/// to probes, and may skip one while the next is in flight.
 const PROBES_OF_CLOSED_WINDOW_MIN: u8 = 3;
 
-/// Returns `None` if the kernel does not report the values.
+/// Queries the socket's `TCP_INFO`. Returns `None` if the kernel does not report the values.
 pub(super) fn of(socket: BorrowedFd<'_>) -> Option<SendQueue> {
     let mut info = [0_u8; INFO_BYTES];
     let mut len = libc::socklen_t::try_from(INFO_BYTES).ok()?;

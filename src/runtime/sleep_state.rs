@@ -1,13 +1,15 @@
-//! The flags for whether a shard is asleep and whether it has mail. *Hot path, once per turn and
-//! peer.*
+//! The flags for whether a shard is asleep and whether it has mail (directives from other threads
+//! in its mailbox). *Hot path, once per turn and peer.*
 //!
-//! Invariant: no wakeup is lost for anything put on a shard's lanes or into its mailbox. A shard
-//! that wants to sleep first sets `is_asleep`, and then checks for work once more. A producer first
-//! publishes its work, and then reads `is_asleep`. Both have a full fence in between, so at least
-//! one of them sees the other's write. `tests/atomics` checks this with loom.
+//! Invariant: no wakeup is lost for anything put on a shard's lanes (its queues from other shards)
+//! or into its mailbox. A shard that wants to sleep first sets `is_asleep`, and then checks for
+//! work once more. A producer first publishes its work, and then reads `is_asleep`. Both have a
+//! full fence in between, so at least one of them sees the other's write. `tests/atomics` checks
+//! this with loom.
 //!
-//! The exception is a shard without sessions, which sleeps through a few announcements, because
-//! otherwise every subscription would wake all cores. It sets `is_unused` before the same fence.
+//! The exception is a shard without sessions, which sleeps through a few subscription
+//! announcements, because otherwise every subscription would wake all cores. It sets `is_unused`
+//! before the same fence.
 
 use super::atomic::{AtomicBool, Ordering, fence};
 
@@ -44,7 +46,8 @@ impl SleepState {
         self.is_asleep.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the caller must wake the shard. Among concurrent callers, only one gets `true`.
+    /// Whether the caller must wake the shard. Among concurrent callers, only one gets `true`. With
+    /// `is_lazy`, a shard without sessions is left asleep.
     #[inline]
     pub(super) fn claim_waking(&self, _: Fenced, is_unhurried: bool) -> bool {
         !(is_unhurried && self.is_unused.load(Ordering::Relaxed))

@@ -1,7 +1,8 @@
 //! A shard's sockets. This module handles bytes only, and knows no protocol. *Hot path.*
 //!
-//! A [`Socket`] is a [`Transport`] plus this shard's I/O state for it. The transport is not tied to
-//! a shard, so a connection can take it along when it migrates.
+//! A *load* is the data of one send. *Stages* are a connection's codecs, such as TLS, WebSocket and
+//! S2. A [`Socket`] is a [`Transport`] plus this shard's I/O state for it. The transport is not
+//! tied to a shard, so a connection can take it along when it migrates.
 
 use super::inbox::{SocketEnd, Waiting};
 use rustix::io::Errno;
@@ -16,8 +17,8 @@ use trunkline_protocols::wire::handshake::Handshake;
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_routing::router::SendBatch;
 
-/// After its session ends, a connection must accept some of its pending bytes within this time, and
-/// all of them within `CLOSING_MAX` (nats-server's `write_deadline`).
+/// After its session ends, the peer must read some of the pending bytes within this time, and all
+/// of them within `CLOSE_TIMEOUT` (nats-server's `write_deadline`).
 pub(super) const CLOSING_STALL_MAX: Duration = Duration::from_secs(1);
 const CLOSING_MAX: Duration = Duration::from_secs(10);
 /// How long a client may take to finish sending a message that was rejected.
@@ -38,7 +39,7 @@ pub(super) struct Transport {
     /// Whether no more bytes will arrive, because the peer closed its direction or the connection
     /// broke.
     pub(super) has_ended: bool,
-    /// Whether nothing that is sent can arrive any more.
+    /// Whether sending has become impossible.
     pub(super) is_broken: bool,
 }
 
@@ -66,7 +67,7 @@ pub(super) struct Socket {
     pub(super) deflated_in_turn: u64,
     /// Whether anything was sent since bytes were last received.
     pub(super) was_sent_to: bool,
-    /// Whether the handshake is in the ready queue.
+    /// Whether the connection's handshake is queued to run.
     pub(super) is_handshake_queued: bool,
     pub(super) in_flight: Option<InFlight>,
     /// Whether another send is due once `in_flight` completes.
@@ -163,7 +164,7 @@ impl Sockets {
 pub(super) struct InFlight {
     pub(super) load: Load,
     pub(super) sent: usize,
-    /// Whether the ring holds a pointer into the load, which must then stay unchanged until the
+    /// Whether io_uring holds a pointer into the load, which must then stay unchanged until the
     /// send completes.
     pub(super) in_kernel: bool,
 }

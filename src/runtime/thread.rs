@@ -14,9 +14,10 @@ use trunkline_os::machine::cores::{self, Core};
 use trunkline_os::machine::scheduler;
 use trunkline_shards::shard::Shard;
 
-/// Starts a shard's thread, pinned to `core` if it has a dedicated one. `begin` builds the shard on
-/// that thread, which the shard never leaves. It is boxed to keep this function non-generic:
-/// otherwise it would be compiled in the caller's crate, at that crate's optimisation level.
+/// Starts a shard's thread, pinned to `core` if it has a dedicated one. `build_shard` builds the
+/// shard on that thread, which the shard never leaves. The closure is boxed to keep this function
+/// non-generic. A generic function would be compiled in the caller's crate, at that crate's
+/// optimisation level.
 ///
 /// # Errors
 /// If the thread cannot be created. Later errors are sent as a [`Report::Failed`].
@@ -70,7 +71,8 @@ fn run(
         )
     });
     let mut pump = Pump::new(begin(), driver, directives, acceptor, environment);
-    // The pump is the executor's only task, and it blocks in its own ring, so it never yields.
+    // The pump (the shard's event loop) is the executor's only task, and it blocks in its own ring,
+    // so it never yields.
     let result = match executor {
         Some(executor) => executor.run(async move { pump.run() }),
         None => pump.run(),

@@ -1,4 +1,5 @@
-//! Decides when a shard makes the allocator return freed memory to the system. *Between turns.*
+//! Decides when a shard *trims*: makes the allocator return freed memory to the system. *Between
+//! turns.*
 //!
 //! mimalloc only does that while it allocates. So a server that goes idle would otherwise keep the
 //! memory of evicted stream cache entries, client backlogs, and old copies of tables.
@@ -6,9 +7,9 @@
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// A shard trims after sleeping for this long. A busy shard with streams trims before a sleep, but
-/// only every `BUSY_EVERY`, because a trim may take milliseconds and the memory is soon needed
-/// again.
+/// A shard trims after sleeping for this long. A busy shard with streams never sleeps that long, so
+/// it trims before a short sleep, but only every `BUSY_INTERVAL`, because a trim may take
+/// milliseconds and the memory is soon needed again.
 const QUIET: Duration = Duration::from_secs(1);
 const BUSY_EVERY: Duration = Duration::from_secs(10);
 /// The trim interval while the shard's streams exceed their memory budget.
@@ -19,7 +20,7 @@ pub(super) struct Trimming {
     /// When the shard first went to sleep after its last trim, which marks the start of untrimmed
     /// work.
     works_since: Option<Now>,
-    /// Whether the last sleep timed out so that the shard can trim.
+    /// Whether the last sleep lasted the full `IDLE_DELAY`, so that a trim is due.
     is_due: bool,
     /// When the shard next checks the streams' memory budget.
     look_at: Now,
@@ -48,7 +49,8 @@ impl Trimming {
         is_due
     }
 
-    /// The maximum duration of this sleep.
+    /// The maximum duration of this sleep. It is limited while there is untrimmed work, so that the
+    /// shard wakes to trim.
     pub(super) fn sleep_max(&self) -> Option<Duration> {
         self.works_since.map(|_| QUIET)
     }
@@ -58,7 +60,7 @@ impl Trimming {
     }
 }
 
-/// A shard trims when its tables have grown by `1 / GROWTH_PART` and by at least `GROWTH_MIN`
+/// A shard trims when its tables have grown by `1 / GROWTH_DIVISOR` and by at least `GROWTH_MIN`
 /// entries. It does so at most every `GROWTH_EVERY`, because subscriptions may churn constantly.
 const GROWTH_PART: usize = 64;
 const GROWTH_MIN: usize = 512;

@@ -41,7 +41,7 @@ pub struct UnixAddress<'a> {
 #[derive(Debug)]
 pub struct SocketFile {
     path: PathBuf,
-    /// Device and inode.
+    /// The file's device and inode numbers, which tell it apart from a replacement.
     identity: (u64, u64),
 }
 
@@ -125,9 +125,9 @@ fn make_room(path: &Path, address: &SocketAddrUnix) -> io::Result<()> {
     }
     match connect(&socket()?, address) {
         Err(Errno::CONNREFUSED) => fs::remove_file(path),
-        // Its server removed it in the meantime.
+        // The server that owned the file removed it in the meantime.
         Err(Errno::NOENT) => Ok(()),
-        // A full backlog also means that a server is listening.
+        // `EAGAIN` (a full backlog) also means that a server is listening.
         Ok(()) | Err(Errno::AGAIN) => Err(Errno::ADDRINUSE.into()),
         Err(error) => Err(error.into()),
     }

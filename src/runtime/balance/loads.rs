@@ -2,12 +2,12 @@
 //! busy shard, and once per connection.*
 //!
 //! A load is the fraction of time that a shard is busy, in thousandths. Work that is migrating to a
-//! shard counts before that shard has measured it. Otherwise all shards would choose the same
-//! target at once.
+//! shard is added to that shard's load before the shard has measured it. Otherwise all shards would
+//! choose the same target at once.
 //!
 //! With more shards than cores, each shard gets only a share of a core. Loads are then measured on
-//! a clock that is slower by that factor ([`Loads::time`]). So eight shards on two cores divide
-//! their work as they would on eight cores of a quarter of the speed.
+//! a clock that is slower by that factor ([`Loads::load_time`]). So eight shards on two cores
+//! divide their work as they would on eight cores of a quarter of the speed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +15,8 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 
-/// How long a published load is valid. A shard with an older one is asleep.
+/// How long a published load is valid. A shard that has published nothing for longer is asleep, and
+/// its load reads as 0.
 pub(super) const FRESH: Duration = Duration::from_millis(100);
 /// How long a published stream load is valid.
 pub(super) const STREAMS_FRESH: Duration = Duration::from_millis(300);
@@ -46,7 +47,7 @@ impl Loads {
         self.core_share.is_some()
     }
 
-    /// Converts `now` to the load clock, which the boards and all windows use.
+    /// Converts `now` to the load clock, which the load tables and all windows use.
     #[inline]
     pub(super) fn time(&self, now: Now) -> Now {
         match self.core_share {
@@ -98,7 +99,8 @@ impl Board {
     }
 }
 
-/// A value in the low 16 bits, and above them the time in milliseconds at which it expires to 0.
+/// A load in the low 16 bits, and its expiry time in milliseconds in the bits above. After that
+/// time, the load reads as 0.
 #[derive(Debug, Default)]
 struct Expiring(AtomicU64);
 
@@ -112,7 +114,7 @@ impl Expiring {
             let until = millis(until).max(word >> 16);
             Some(pack(unpack(word, now) + figure, until))
         };
-        // `sum` never returns `None`.
+        // `add_load` never returns `None`.
         let _ = (self.0).fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum);
     }
 

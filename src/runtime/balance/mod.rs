@@ -7,11 +7,11 @@
 //! - A new connection goes to the first shard with spare capacity.
 //! - A full shard moves connections to the least loaded shards, if the machine has a spare core or
 //!   the shard cannot keep up.
-//! - A shard moves all its active connections to an earlier shard, if that one can easily absorb
-//!   them.
-//! - A shard whose clients mostly use its own streams keeps them for longer.
-//! - A publisher takes its subscriber along, unless that also communicates with connections that
-//!   stay.
+//! - A shard moves all its active connections to a lower-numbered shard, if that one can easily
+//!   absorb them.
+//! - A shard whose clients mostly use its own streams keeps those clients up to a higher load.
+//! - A publisher takes its subscriber along, unless the subscriber also communicates with
+//!   connections that stay.
 //!
 //! Each shard measures its own load and decides about its own connections. It sheds load quickly,
 //! but waits a second before merging into another shard. The wide gap between the thresholds for
@@ -64,10 +64,11 @@ const SATURATED_WINDOWS: u32 = 15;
 /// The number of consecutive windows in which another shard must be able to absorb all of this
 /// one's load before they merge.
 const EASY_WINDOWS: u32 = 50;
-/// The load at which a shard is full.
+/// The load at which a shard is full. Loads are in thousandths of the time that a shard is busy.
 const FULL: u64 = 600;
 /// Load limit of a shard whose clients mostly use its own streams. Moving a client away saves only
-/// its socket work, and each request then crosses two lanes and wakes another core twice.
+/// its socket work, and each request then crosses between shards twice and wakes another core
+/// twice.
 const FULL_WITH_STREAMS: u64 = 900;
 /// The load at which a shard cannot keep up.
 const SATURATED: u64 = 970;
@@ -111,7 +112,8 @@ impl Connections for Shard {
     }
 }
 
-/// One shard's load measurements and balancing state. All times are on the load clock.
+/// One shard's load measurements and balancing state. All times are on the load clock, which runs
+/// slower if shards share cores (see `loads`).
 #[derive(Debug)]
 pub(super) struct Balance {
     shard: ShardId,
@@ -244,11 +246,13 @@ impl Balance {
         load
     }
 
-    /// Returns the load limit for the window that ends, and starts the counts of the next one.
+    /// Returns the load at which the shard counts as full in the window that is ending, and starts
+    /// the counts of the next window.
     fn full_load(&mut self, counts: MessageCounts) -> u64 {
         let before = std::mem::replace(&mut self.counts, counts);
         let published = counts.published.saturating_sub(before.published);
         let for_streams = counts.received_by_streams - before.received_by_streams;
+        // More than half as many messages reach this shard's streams as its clients publish.
         if 2 * for_streams > published {
             FULL_WITH_STREAMS
         } else {

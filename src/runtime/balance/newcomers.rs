@@ -10,8 +10,8 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 
-/// The estimated work of a login, without and with a TLS handshake. The measured load corrects an
-/// estimate that is too low.
+/// The estimated work of a login, without and with a TLS handshake. If an estimate is too low, the
+/// measured load soon makes up for it.
 const LOGIN: Duration = Duration::from_micros(50);
 const TLS_LOGIN: Duration = Duration::from_micros(500);
 /// Caps the estimated backlog, which limits how long an overestimate matters after a connection
@@ -43,6 +43,7 @@ impl ConnectionPlacer {
 
         let backlog = backlog(shard) + if has_tls { TLS_LOGIN } else { LOGIN };
         self.done_at[shard.index()] = now.after(backlog);
+        // Halve all backlogs, which keeps their proportions.
         if backlog > BACKLOG_MAX {
             for done_at in &mut self.done_at {
                 *done_at = now.after(done_at.since(now) / 2);

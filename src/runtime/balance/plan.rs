@@ -1,14 +1,15 @@
 //! Which connections leave a shard, and where to. *Per decision.*
 //!
-//! Loads are in millionths here, because one of many thousand connections causes less than a
-//! thousandth.
+//! A load is the fraction of time that a shard is busy. Elsewhere it is in thousandths, but here it
+//! is in millionths, because one connection among thousands causes less than a thousandth.
 
 use super::{Connections, EASY, FULL, GAIN_MIN};
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 
-/// Maximum number of connections that a shard moves at once, not counting their recipients.
+/// Maximum number of connections that a shard moves at once, not counting the subscribers that move
+/// along with their publishers.
 const MOVES_MAX: usize = 128;
 /// A shard stops trying after this many connections that cannot move.
 const REFUSALS_MAX: usize = 32;
@@ -29,7 +30,7 @@ struct Target {
 
 impl Plan {
     /// Plans to relieve a full shard, using as few other shards as possible without filling any.
-    /// `parts` are its connections with their loads, busiest first.
+    /// `shares` are its connections with their loads, busiest first.
     pub(super) fn relief(
         shard: ShardId,
         loads: &[(ShardId, u64)],
@@ -39,18 +40,20 @@ impl Plan {
         let (_, here) = loads[shard.index()];
         let mut others = loads.to_vec();
         others.remove(shard.index());
-        // Fill nearly idle shards in order of ID. If each got a little, they would soon merge
-        // again.
+        // Treat all nearly idle shards as equally loaded, so that they fill in order of ID. If each
+        // got a little, they would soon merge again.
         others.sort_cold_by_key(|(other, load)| ((*load).max(EASY / 2), *other));
         let mut targets = Vec::new();
         let mut sum = here;
         for ((other, load), sharing) in others.into_iter().zip(2..) {
             targets.push(Target::new(other, load));
             sum += load;
+            // Stop once these shards, with this one, can share the load without any being full.
             if sum <= sharing * (FULL - GAIN_MIN) {
                 break;
             }
         }
+        // The target must end up at least `MIN_GAIN` below this shard's remaining load.
         let pays = |there: u64, given: u64| there + given + 1000 * GAIN_MIN <= 1000 * here;
         Plan::distribute(targets, parts, connections, pays)
     }
@@ -70,7 +73,7 @@ impl Plan {
         targets.map(|target| (target.shard, target.given / 1000))
     }
 
-    /// Assigns each connection to the least busy target. `pays` decides whether a move is
+    /// Assigns each connection to the least busy target. `is_worthwhile` decides whether a move is
     /// worthwhile, given the target's resulting load and the load already moved.
     fn distribute(
         mut targets: Vec<Target>,

@@ -1,7 +1,8 @@
 //! Detects whether the machine has a spare core for another shard.
 //!
 //! If other programs occupy the other cores, another shard must share time with them. Its clients
-//! then wait for milliseconds, and each message costs more because it crosses a lane.
+//! then wait for milliseconds, and each message costs more because it crosses from one shard to
+//! another.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -24,7 +25,8 @@ impl SpareCore {
     }
 
     /// Whether some core was idle for at least half of the time since the previous sample, or the
-    /// kernel reports no idle times. Returns `false` while a sample is in progress.
+    /// kernel reports no idle times. Returns `false` if the previous sample is missing, too recent
+    /// or too old to compare with.
     pub(super) fn is_there(&mut self, now: Now) -> bool {
         if (self.last.as_ref()).is_some_and(|(at, _)| now.since(*at) < WATCHED) {
             return false;

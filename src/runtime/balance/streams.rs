@@ -4,10 +4,11 @@
 //! Streams follow the same rules as connections, but more slowly:
 //! - A busy shard moves streams to the shard with the least stream work, if that evens out the two.
 //!   Connections then even out the rest.
-//! - A shard moves its active streams to an earlier shard, if that one can easily absorb all its
-//!   load.
+//! - A shard moves its active streams to a lower-numbered shard, if that one can easily absorb its
+//!   whole load.
 //!
-//! A stream's work is counted in budget steps, and is only compared with that of other streams.
+//! A stream's work is counted in steps (the unit of a shard's work budget), and is only compared
+//! with that of other streams.
 
 use super::loads::{STREAMS_FRESH, load_of};
 use super::{FULL, GAIN_MIN, Loads, successor};
@@ -19,9 +20,10 @@ use trunkline_base::ids::ShardId;
 
 /// The length of a measurement window for streams.
 const WINDOW: Duration = Duration::from_millis(100);
-/// The time after which a stream has moved and its new shard has measured it.
+/// The time that it takes for a stream to move and for its new shard to measure it.
 const MEASURED_AFTER: Duration = Duration::from_millis(200);
-/// The load at which a shard looks for another to take some of its streams.
+/// The load, in thousandths of the time, at which a shard looks for another to take some of its
+/// streams.
 const BUSY: u64 = 500;
 /// The number of consecutive busy windows after which a shard sheds streams.
 const BUSY_WINDOWS: u32 = 2;
@@ -29,7 +31,7 @@ const BUSY_WINDOWS: u32 = 2;
 const EASY_TIME: Duration = Duration::from_secs(1);
 /// Minimum number of windows with stream work before a merge. They need not be consecutive.
 const ACTIVE_WINDOWS: u32 = 10;
-/// A move must take at least `1 / GAIN_PART` of the stream work off the busier shard.
+/// A move must take at least `1 / MIN_GAIN_DIVISOR` of the stream work off the busier shard.
 const GAIN_PART: u64 = 5;
 /// Maximum number of streams that a shard moves at once.
 const MOVES_MAX: usize = 16;
@@ -116,6 +118,7 @@ impl StreamBalance {
             return Vec::new();
         }
         let rates = self.loads.streams.read(now).zip(loads);
+        // Skip shards that are both full and clearly busier than this one.
         let others = rates.filter(|(_, (shard, there))| {
             *shard != self.shard && *there <= load.max(FULL) + GAIN_MIN
         });

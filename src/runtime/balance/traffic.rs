@@ -61,9 +61,10 @@ impl Traffic {
         }
     }
 
-    /// Returns the busiest connections, busiest first, with each one's part of `load` in
-    /// millionths. A publisher's only recipient counts as part of that publisher, unless it has
-    /// published itself. This modifies the weights, so the window must be over.
+    /// Returns the busiest connections, busiest first, with each one's part of `load`. `load` is in
+    /// thousandths, and the parts are in millionths. A publisher's only recipient counts as part of
+    /// that publisher, unless the recipient has published too. This modifies the weights, so the
+    /// window must be over.
     pub(super) fn divide(
         &mut self,
         load: u64,
@@ -99,7 +100,8 @@ impl Traffic {
     }
 
     /// Adds to `moves` the recipients of the moving connections, unless they also communicate with
-    /// a connection that stays. Otherwise each of their messages would cross a lane.
+    /// a connection that stays. If a recipient stayed behind, each message to it would have to
+    /// cross between shards.
     pub(super) fn add_recipients(
         &self,
         moves: &mut Vec<(ConnectionId, ShardId)>,

@@ -6,8 +6,9 @@
 //! - A buffer is either free, or owned by exactly one [`ReceiveBuffer`] plus any `Bytes` created
 //!   from it with [`Buffers::share`]. It becomes free when all of them are gone.
 //! - The memory lives for as long as the kernel may write to it. Once any receive has referenced
-//!   it, that means until the process exits, because the kernel tears down a ring asynchronously,
-//!   some time after its descriptor is closed. A shard keeps its ring until then anyway.
+//!   the memory, it is never freed, because the kernel tears down a ring asynchronously, some time
+//!   after its descriptor is closed. Nothing is lost, since a shard keeps its ring until the
+//!   process exits.
 //!
 //! Why `unsafe`: the kernel reads the descriptor ring and writes the buffers without the compiler's
 //! knowledge, and neither `io-uring` nor the standard library has a safe interface for this. In
@@ -47,7 +48,8 @@ pub(crate) struct Buffers {
     /// Whether a receive has referenced the buffers. Received bytes may then be shared, and outlive
     /// this value.
     is_named: bool,
-    /// For each buffer whose [`ReceiveBuffer`] still exists, its shared bytes, if any.
+    /// Indexed by buffer ID. Holds the `Bytes` from `share` for as long as the buffer's
+    /// [`ReceiveBuffer`] exists.
     shared: [Option<Bytes>; BUFFERS as usize],
     free: FreedBuffers,
 }
@@ -118,8 +120,8 @@ impl Buffers {
     pub(crate) fn register(uring: &IoUring) -> io::Result<Buffers> {
         let mut buffers = Buffers::new(None);
         let address = buffers.descriptors.as_ptr() as u64;
-        // SAFETY: the descriptor ring is page-aligned, zeroed, has BUFFERS entries, and outlives
-        // the registration (see the invariants).
+        // SAFETY: the descriptor ring is page-aligned, zeroed, has `BUFFER_COUNT` entries, and
+        // outlives the registration (see the invariants).
         unsafe {
             uring
                 .submitter()
@@ -148,7 +150,7 @@ impl Buffers {
         }
     }
 
-    /// Calls `receive` with a free buffer. Returns `None` if it wrote nothing.
+    /// Calls `receive` with a free buffer. Returns `None` if `receive` wrote nothing.
     ///
     /// # Errors
     /// Those of `receive`, and `ENOBUFS` if no buffer is free.
@@ -234,7 +236,7 @@ impl Buffers {
         }
     }
 
-    /// Returns shared buffers that no longer have an owner to the pool.
+    /// Returns to the pool the shared buffers whose last owner is gone.
     #[inline]
     pub(crate) fn reclaim_shared(&mut self) {
         if self.free.load(Ordering::Relaxed) == 0 {

@@ -1,16 +1,17 @@
 //! The epoll driver, for systems where io_uring is unavailable. *Hot path.*
 //!
 //! epoll reports which sockets are ready. This driver then accepts and receives, and reports the
-//! results as the ring does. Connections are edge-triggered, so arming or cancelling a receive
-//! needs no system call. A request costs three: the wait, the receive and the send.
+//! results as the io_uring driver does. Connections are edge-triggered, so arming or cancelling a
+//! receive needs no system call. A request-response exchange costs three system calls: the wait,
+//! the receive and the send.
 //!
 //! Invariants
 //! - A socket that may have bytes stays marked readable until a receive shows that it has none.
 //! - A descriptor is registered here only while it is open and on this shard ([`Epoll::release`],
 //!   [`Epoll::end_accept`]).
 //!
-//! Why `unsafe`: the pump and the acceptor own the sockets, and this driver uses their raw
-//! descriptors later, as the kernel does for a ring.
+//! Why `unsafe`: the pump (the shard's event loop) and the acceptor own the sockets, and this
+//! driver uses their raw descriptors later, as the kernel does for a ring.
 #![allow(unsafe_code)]
 
 use super::Event;
@@ -39,7 +40,8 @@ const WAIT_MIN: Duration = Duration::from_millis(1);
 /// Maximum timeout, chosen so that any kernel supports it.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
-/// An event's user data is either a connection's slot, or has the `BELL` or `LISTENER` bit set.
+/// An event's user data is either a connection's slot, or has the `DOORBELL_TOKEN` or
+/// `LISTENER_BIT` bit set.
 const BELL: u64 = 1 << 63;
 const LISTENER: u64 = 1 << 62;
 
@@ -347,6 +349,8 @@ impl Watched {
                 |buffer: &mut [u8]| Ok(recv(socket, &mut buffer[..wanted], RecvFlags::DONTWAIT)?.0);
             match buffers.fill(into) {
                 Ok(Some(bytes)) => {
+                    // A short read means that the socket is drained, except after an `EXCEPTIONAL`
+                    // event.
                     self.is_readable = buffers.bytes(&bytes).len() == wanted || self.is_unusual;
                     let id = self.id;
                     let is_last = self.once_bytes_max.is_some();
@@ -367,8 +371,8 @@ impl Watched {
     }
 
     /// Enables or disables `EPOLLOUT`. It is only enabled while needed, because a Unix socket would
-    /// report every read by its peer. The modification makes epoll recheck the socket, so existing
-    /// space is reported too.
+    /// report every read by its peer. The modification makes epoll recheck the socket, so a socket
+    /// that is already writable is reported too.
     fn set_write_interest(&mut self, is_wanted: bool, epoll: &OwnedFd, done: &mut Vec<Event>) {
         self.wants_room = is_wanted;
         let mut flags = RECEIVING;

@@ -1,4 +1,4 @@
-//! The events that a driver reports. *Hot path.*
+//! The events that an I/O driver (io_uring or epoll) reports to the shard's event loop. *Hot path.*
 
 use super::buffers::ReceiveBuffer;
 use rustix::io::Errno;
@@ -36,7 +36,8 @@ pub(crate) enum Event {
     Written {
         result: Result<usize, Errno>,
     },
-    /// The doorbell was signalled. With `is_last`, its poll must be rearmed.
+    /// Another thread signalled the shard's doorbell (its wakeup eventfd). With `is_last`, its poll
+    /// must be rearmed.
     Rung {
         is_last: bool,
     },

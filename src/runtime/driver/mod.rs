@@ -1,4 +1,5 @@
-//! The pump's interface to the kernel, implemented on both io_uring and epoll. *Hot path.*
+//! The interface of the pump (a shard's event loop) to the kernel, implemented on both io_uring and
+//! epoll. *Hot path.*
 //!
 //! The interface is modelled on io_uring. The pump arms multishot accepts and receives, and reaps
 //! [`Event`]s that carry the received bytes. `epoll` emulates the same events with its own system
@@ -46,6 +47,7 @@ enum Kernel {
 }
 
 impl Driver {
+    /// Creates an io_uring driver.
     /// # Errors
     /// If the kernel rejects the ring. [`super::engine::remedy`] explains such an error.
     pub(super) fn on_io_uring() -> io::Result<Driver> {
@@ -54,6 +56,7 @@ impl Driver {
         Ok(Driver { kernel, buffers })
     }
 
+    /// Creates an epoll driver.
     /// # Errors
     /// If the process is out of descriptors or memory.
     pub(super) fn on_epoll() -> io::Result<Driver> {
@@ -101,7 +104,8 @@ impl Driver {
     #[inline]
     pub(super) fn has_queued(&mut self) -> bool {
         match &mut self.kernel {
-            // After a rejection, submissions are retried only after a short delay.
+            // After the kernel has rejected submissions for lack of memory, they are retried only
+            // after a short delay.
             Kernel::Ring(ring) => ring.has_queued() && ring.refusal().is_none(),
             Kernel::Epoll(epoll) => epoll.has_work(),
         }
@@ -223,6 +227,7 @@ impl Driver {
     pub(super) fn close(&mut self, socket: OwnedFd, id: ConnectionId) {
         match &mut self.kernel {
             Kernel::Ring(ring) => ring.close(socket),
+            // Dropping `socket` closes it.
             Kernel::Epoll(epoll) => epoll.release(socket.as_fd(), id),
         }
     }
@@ -249,7 +254,7 @@ impl Driver {
         self.buffers.share(lent)
     }
 
-    /// Returns shared buffers that no longer have an owner to the pool.
+    /// Returns to the pool the shared buffers whose last owner is gone.
     #[inline]
     pub(super) fn reclaim_shared(&mut self) {
         self.buffers.reclaim_shared();

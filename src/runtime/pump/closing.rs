@@ -31,6 +31,7 @@ impl Closing {
     /// How long a sleeping shard may wait before it checks the closing connections again. `None` if
     /// there are none.
     pub(super) fn wait(&self) -> Option<Duration> {
+        // With no closing connection, there is nothing to poll.
         self.connections.front()?;
         // Each turn checks only some. Wake often enough to check all within a tenth of their
         // timeout.
@@ -57,8 +58,8 @@ impl ShardIo {
             let mut deadline = CloseDeadline::new(self.now, self.shard.pending(id));
             if socket.transport.is_link && (is_given_up || reason.is_silence()) {
                 socket.transport.reset_on_close();
-                // Expire the deadline now, or a full socket would stay open for the rest of the
-                // outbox.
+                // Expire the deadline now, or a socket with a full send buffer would stay open
+                // while the rest of the outbox waits to be sent.
                 if socket
                     .in_flight
                     .as_ref()
@@ -98,6 +99,7 @@ impl ShardIo {
             let socket = socket_of(&mut self.sockets, id);
             let is_draining = !self.is_stopping && socket.is_draining(self.now);
             // A stopping server does not wait for slow connections, even if they make progress.
+            // Reporting `usize::MAX` hides any progress from the deadline.
             let owed = if self.is_stopping {
                 usize::MAX
             } else {
@@ -109,8 +111,8 @@ impl ShardIo {
             if (owes || is_draining) && !is_late && !socket.transport.is_broken {
                 self.closing.connections.push_back(id);
             } else if in_kernel {
-                // The kernel is still reading the buffer of a send. It releases it soon after the
-                // shutdown.
+                // The kernel is still reading the buffer of a send. Shutting down the socket makes
+                // the kernel release that buffer soon.
                 socket.transport.shut_down();
                 self.closing.connections.push_back(id);
             } else {
@@ -131,8 +133,8 @@ impl ShardIo {
         self.closing.has_closed_some = true;
     }
 
-    /// Has the stages send their closing frames, now that the session has nothing left to send.
-    /// Returns whether those are still unsent.
+    /// Has the stages (such as TLS and WebSocket) send their closing frames, now that the session
+    /// has nothing left to send. Returns `true` if any of those frames are still unsent.
     #[inline]
     fn has_unsent_close_frames(&mut self, id: ConnectionId) -> bool {
         let socket = socket_of(&mut self.sockets, id);

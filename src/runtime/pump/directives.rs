@@ -1,5 +1,5 @@
-//! Executes directives from the supervisor and the acceptor, and sends the shard's reports.
-//! *Control path.*
+//! Executes directives (commands) from the supervisor (the main thread) and the acceptor, and sends
+//! the shard's reports. *Control path.*
 
 use super::Pump;
 use super::uncounted;
@@ -26,7 +26,7 @@ pub(super) struct Mailbox {
     reloads_owed: u32,
     /// Whether the supervisor is still waiting for [`Report::StoppedAccepting`].
     owes_closed_doors: bool,
-    /// Dropping this tells the supervisor that [`Directive::StopStreams`] is done.
+    /// Dropping this signals to the supervisor that [`Directive::StopStreams`] is done.
     stopping_streams: Option<Sender<Infallible>>,
 }
 
@@ -122,7 +122,7 @@ impl Pump {
             Directive::SignOfLife => self.report(Report::Alive),
             Directive::LameDuck => shard.enter_lame_duck(),
             Directive::PurgeAccount(account, reply) => {
-                // The requester may have given up.
+                // The requester may have stopped waiting.
                 let _ = reply.send(shard.purge_some_streams(&account));
             }
             Directive::Inherit(streams, _taken) => {
@@ -143,8 +143,9 @@ impl Pump {
             Directive::ShutDown => {
                 self.io.is_stopping = true;
                 // First deliver what other shards have already pushed for the clients about to be
-                // closed. That takes three drains: the rest of an unfinished one, the parcels owed
-                // to it, and later arrivals.
+                // closed. That takes three drains of the incoming lanes: one to finish an
+                // interrupted drain, one for the parcels that it was still waiting for, and one for
+                // later arrivals.
                 shard.grant(BUDGET_UNLIMITED);
                 for _ in 0..3 {
                     self.io.drain_lanes();
@@ -173,7 +174,8 @@ impl Pump {
 
     /// Sends the reports for directives that have just completed.
     pub(super) fn send_owed_reports(&mut self) {
-        // A reload is done once all resulting announcements have been pushed to the other shards.
+        // A reload is done once all resulting subscription announcements have been pushed to the
+        // other shards.
         let shard = &self.io.shard;
         let is_waiting = || shard.is_reloading() || shard.has_open_parcels();
         if self.mailbox.stopping_streams.is_some()

@@ -31,14 +31,15 @@ const WAITING_BYTES_MAX: usize = 256 * 1024;
 /// The interval at which the number of throttled handshakes is logged.
 const REFUSED_EVERY: Duration = Duration::from_secs(1);
 
-/// One shard's handshake scheduler. The handshakes' state is in their connections' stages.
+/// One shard's handshake scheduler. The handshakes' state is in their connections' stages (the
+/// layers between socket and session, such as TLS).
 #[derive(Debug)]
 pub(super) struct Handshakes {
     /// Applies to new connections.
     policies: ListenerPolicies,
     /// Connections whose handshakes can progress, in the order in which they became ready.
     ready: VecDeque<ConnectionId>,
-    /// The handshakes' timers. Entries may be stale.
+    /// The handshakes' timers, as deadline, slot and generation. Entries may be stale.
     deadlines: BinaryHeap<Reverse<(Now, Slot, u32)>>,
     /// When to log the number of throttled handshakes.
     tell_refused_at: Option<Now>,
@@ -112,8 +113,8 @@ impl ShardIo {
             self.log_throttled();
         }
         let began = self.clock.now();
-        // The last bytes of a handshake may carry messages, which must wait while the lanes are
-        // full.
+        // The last bytes of a handshake may carry messages, which must wait while the queues to
+        // other shards are full.
         while !self.shard.is_congested() {
             let Some(id) = self.handshakes.ready.pop_front() else {
                 return false;
@@ -187,6 +188,7 @@ impl ShardIo {
         self.shard.open(id, facts);
         let has_rest = !rest.is_empty();
         let rest = Kept::new(rest);
+        // Bytes that followed the handshake must still pass through any remaining stages.
         let part = if stages.is_empty() {
             Part::Opened(rest)
         } else {

@@ -1,4 +1,5 @@
-//! What a shard does between two turns: continue, spin, linger or sleep (docs/decisions/0006).
+//! What a shard does between two turns of its event loop: continue, spin (busy-poll), linger (sleep
+//! briefly while messages accumulate) or sleep (docs/decisions/0006).
 //!
 //! `runtime::idle` holds the policy, and this file executes it. *Between turns.*
 
@@ -18,7 +19,7 @@ use trunkline_os::clock;
 const STREAM_BYTES: usize = 4 * 1024;
 /// During bulk traffic, a shard may linger after a turn with at most this many messages.
 const SMALL_TURN: u64 = 256;
-/// The polling interval of a shard that is blocked on a full lane.
+/// The polling interval of a shard that is blocked on a full lane (a queue to another shard).
 const CONGESTION_POLL: Duration = Duration::from_micros(100);
 /// How often an idle server's first shard checks for a step in the system clock.
 const CLOCK_POLL: Duration = Duration::from_secs(10);
@@ -26,7 +27,8 @@ const CLOCK_POLL: Duration = Duration::from_secs(10);
 impl Pump {
     /// Spins, lingers or sleeps after a turn that handled `messages` messages, if appropriate.
     pub(super) fn idle_after(&mut self, has_more: bool, messages: u64) -> io::Result<()> {
-        // For so few messages, the overhead of a turn costs more than the messages do.
+        // With so few messages, the overhead of a turn costs more than the messages do. Lingering
+        // may then pay off even if more work is ready.
         let is_small = (1..=SMALL_TURN).contains(&messages) && self.io.inbox.is_empty();
         if has_more && !is_small {
             return Ok(());
@@ -106,7 +108,7 @@ impl Pump {
     fn wake_at(&self) -> Option<Now> {
         let io = &self.io;
         let after = |wait| io.clock.now().after(wait);
-        // Poll, because a lane does not ring the doorbell when it has room again. It may have
+        // Poll, because nothing wakes this shard when a lane has free space again. It may have
         // drained since the turn found it full.
         let wants_room = io.shard.is_congested() || io.wants_room();
         [

@@ -1,11 +1,13 @@
-//! A shard's event loop. [`Pump::turn`] shows one iteration from top to bottom. *Hot path.*
+//! The *pump*: a shard's event loop. [`Pump::turn`] shows one iteration from top to bottom. *Hot
+//! path.*
 //!
 //! Each shard's thread runs one pump, on either driver. A turn moves bytes between the kernel and
-//! the shard, in the order that `trunkline_shards::shard` requires. A turn without work is followed
-//! by an idle period, in which the pump spins, lingers or sleeps.
+//! the shard, in the order that `trunkline_shards::shard` requires. Shards exchange parcels
+//! (batches of messages) over lanes (queues). A turn without work is followed by an idle period, in
+//! which the pump spins, lingers or sleeps.
 //!
 //! ```text
-//! reap -> drain lanes -> ingest -> timers, chores, handshakes -> flush -> rearm, close
+//! reap -> drain lanes -> ingest -> timers, jobs, handshakes ---> flush -> rearm, close
 //!  ^                                                                          |
 //!  +------------------- spin, linger or sleep if idle ------------------------+
 //! ```
@@ -97,15 +99,16 @@ pub(super) struct Pump {
     idle: Idle,
     trimming: Trimming,
     growth: Growth,
-    /// Set until a shard on standby has requested its ring.
+    /// Builds the io_uring of a shard that is on standby (has never had a session). `None` once
+    /// that has been tried, or if it is not needed.
     ring_source: Option<DriverChoice>,
     /// When the kernel's lack of memory for I/O was last logged.
     refusal_told_at: Option<Now>,
 }
 
 impl Pump {
-    /// Returns a box, because each copy on the stack would keep that stack memory resident for the
-    /// thread's lifetime.
+    /// Creates a pump. It is boxed, because each copy of it on the stack would keep that stack
+    /// memory resident for the thread's lifetime.
     pub(super) fn new(
         shard: Shard,
         mut driver: Driver,
@@ -229,7 +232,7 @@ impl Pump {
         busy |= self.start_accepted_connections();
         has_heard |= self.io.ingest();
 
-        // Timers, then chores, then handshakes, which cost the most.
+        // Timers, then background jobs, then handshakes, which cost the most.
         self.io.shard.grant(CHORE_STEPS);
         self.io.run_timers();
         busy |= self.io.run_handshakes();
@@ -377,7 +380,8 @@ impl Pump {
                 self.moving.post(&self.io, to, Directive::Complete(rest));
             }
             Effect::AccountChanged(change) => self.account_changes.note(change),
-            // A shard never blocks on the monitor, so the event is dropped if the channel is full.
+            // A shard never blocks on the monitoring thread, so the event is dropped if the channel
+            // is full.
             Effect::History(event) => _ = self.history.try_send(event),
             Effect::AccountWanted(key) => self.reports.send(Report::AccountOfStream(key)),
             // Ignore errors: the receiving thread is gone when the server stops.

@@ -3,8 +3,8 @@
 //! Invariants
 //! - A connection's bytes reach its session in order, followed by the end of the connection.
 //! - A receive buffer is returned to the kernel as soon as its bytes are consumed. While the lanes
-//!   are full, received bytes stay in their buffers, so the kernel runs out of buffers and TCP
-//!   slows the publishers.
+//!   (the queues to other shards) are full, received bytes stay in their buffers, so the kernel
+//!   runs out of buffers and TCP slows the publishers.
 //! - While a connection's bytes are waiting for budget, no more are received from it.
 //! - Unless the lanes are full, the kernel has a few free buffers at the start of each turn, even
 //!   during a flood.
@@ -73,11 +73,12 @@ impl ShardIo {
         }
     }
 
-    /// Passes received bytes to their sessions, one share per connection at a time. Stops when the
-    /// budget is spent or the lanes are full. Returns whether there was any input.
+    /// Passes received bytes to their sessions, giving each connection one share (a slice of the
+    /// work budget) at a time. Stops when the budget is spent or the lanes are full. Returns
+    /// whether there was any input.
     pub(super) fn ingest(&mut self) -> bool {
         if self.shard.is_congested() {
-            // Skip `begin_turn`, so that no connection loses its turn.
+            // Skip `start_turn`, so that no connection loses a share that it is owed.
             return false;
         }
         let mut busy = false;
@@ -149,6 +150,7 @@ impl ShardIo {
             }
         }
         let socket = socket_of(&mut self.sockets, id);
+        // Rearm the receive if all input is consumed. Otherwise stop receiving until it is.
         if !self.inbox.heard(id, &mut socket.waiting) {
             if !socket.is_receiving {
                 self.receive_again(id);
@@ -158,7 +160,7 @@ impl ShardIo {
         }
     }
 
-    /// Passes received bytes through their connection's stages.
+    /// Passes received bytes through their connection's stages (codecs such as TLS and WebSocket).
     fn read_staged(&mut self, id: ConnectionId, mut received: Received) {
         let bytes = match &mut received {
             Received::ReceiveBuffer(lent) => self.driver.bytes_mut(lent),
@@ -355,7 +357,7 @@ impl ShardIo {
         });
     }
 
-    /// Handles a receive that is no longer armed. `found_none` means that bytes arrived but no
+    /// Handles a receive that is no longer armed. `had_no_buffer` means that bytes arrived but no
     /// buffer was free.
     fn receive_ended(&mut self, id: ConnectionId, found_none: bool) {
         let turn = self.pulse.turns;
@@ -414,7 +416,8 @@ fn reason_of(end: StreamEnd, id: ConnectionId, shard: &mut Shard) -> CloseReason
         StreamEnd::Malformed(text) => (Level::Error, format!("read error: {text}")),
     };
     shard.note(id, level, &text);
-    // Some TLS libraries send an alert on a normal close.
+    // Some TLS libraries send an alert on a normal close, so a TLS error (logged at debug level)
+    // counts as expected.
     let reason = Reason::new(Outcome::Disconnected, "invalid_frame");
     let failure = Failure::new(
         reason.expected_if(level == Level::Debug),

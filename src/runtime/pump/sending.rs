@@ -1,12 +1,13 @@
-//! The send path, from the shard's outboxes and lanes to sockets and other shards. *Hot path.*
+//! The send path, from the shard's outboxes to sockets, and from its parcels (batches of messages)
+//! to other shards. *Hot path.*
 //!
 //! A *load* is the data of one send: an outbox batch, possibly transformed by the connection's
-//! stages.
+//! stages (codecs such as TLS and WebSocket). A load that they have encoded is *staged*.
 //!
 //! Invariants
 //! - Parcels are pushed before sends, so that a response never arrives before what it depends on.
 //! - At most one load per connection is in flight, so staged loads are sent in the order in which
-//!   they were sealed.
+//!   they were encoded.
 //! - A turn deflates only short batches, until the codec's budget is spent. The connections that
 //!   spent it then wait for the next turn, and the others' batches are sent uncompressed.
 #![allow(unsafe_code)]
@@ -23,8 +24,8 @@ use trunkline_shards::session::close::CloseReason;
 /// Maximum size of a load that is sent through the ring, where one system call covers all loads of
 /// a turn. A larger load is sent immediately, while it is still in the CPU cache.
 const RING_SEND_MAX: usize = 8 * 1024;
-/// Up to this many loads per turn bypass the ring too. Otherwise their completions would cost the
-/// shard another turn before it sleeps.
+/// If a turn has at most this many loads, even the small ones bypass the ring. Otherwise their
+/// completions would cost the shard another turn before it sleeps.
 const FEW_LOADS: usize = 4;
 /// Maximum number of buffers for staged loads that a shard keeps for reuse. `SPARE_BYTES_MAX`
 /// limits the size of each.
@@ -49,7 +50,8 @@ impl ShardIo {
             self.push_parcels();
         }
         while let Some(id) = self.shard.next_heavy() {
-            // Push before each send, because its content may depend on an announcement in a parcel.
+            // Push before each send, because its content may depend on a subscription announcement
+            // in a parcel.
             self.push_parcels();
             if !self.shard.may_send() {
                 break;

@@ -41,11 +41,12 @@ pub(super) struct ShardIo {
     /// The connections whose received bytes are waiting for their sessions.
     pub(super) inbox: Inbox,
     pub(super) unarmed: Unarmed,
-    /// Input from peers that was reaped after the current drain began. It is handled after the
-    /// drain.
+    /// Input from peers that was reaped after the current drain (a pass over the queues from other
+    /// shards) began. It is handled after the drain.
     pub(super) late: Vec<Event>,
     pub(super) handshakes: Handshakes,
-    /// Connections whose stages have bytes of their own to send, or whose batch was delayed.
+    /// Connections whose stages (codecs such as TLS) have bytes of their own to send, or whose
+    /// batch was delayed.
     pub(super) stages_to_send: Vec<ConnectionId>,
     pub(super) staging: Staging,
     /// Shared by all WebSocket connections.
@@ -128,8 +129,8 @@ impl ShardIo {
         let clock = self.clock;
         self.shard.begin_drain(|| clock.now());
         // The shard's time must be no earlier than its input. Otherwise, a process that was
-        // suspended after the turn began would serve requests from that pause under an expired
-        // lease.
+        // suspended after the turn began would use a stale time, and could serve requests that
+        // arrived during the suspension under an expired lease.
         self.now = clock.now();
         self.shard.set_now(self.now);
         if let Some(wall) = clock.stepped(self.shard.wall_clock(), self.now) {
@@ -159,18 +160,19 @@ impl ShardIo {
         }
     }
 
-    /// Defers input from peers until an unfinished drain completes, because it is later than that
-    /// drain's parcels.
+    /// Defers input from peers until an unfinished drain completes, because the input may depend on
+    /// messages that the drain has yet to deliver.
     pub(super) fn defer_late_events(&mut self, events: &mut Vec<Event>) {
         if self.shard.defers_input() {
             self.late.extend(events.extract_if(.., Event::is_of_peer));
         } else if !self.late.is_empty() {
+            // Handle the deferred events first, then the new ones.
             self.late.append(events);
             std::mem::swap(events, &mut self.late);
         }
     }
 
-    /// Runs the timers and chores that are due.
+    /// Runs the timers and background jobs that are due.
     pub(super) fn run_timers(&mut self) {
         let deadline = self.shard.deadline();
         if deadline.is_some_and(|deadline| deadline <= self.now) {
@@ -182,11 +184,13 @@ impl ShardIo {
     /// Whether the next turn has work that it can start immediately.
     pub(super) fn has_more_work(&self) -> bool {
         let can_go_on = self.wants_room() && !self.shard.is_congested();
-        // A connection that closed after the last flush may have resumed a paused publisher.
+        // A connection that closed after the last flush may have resumed a paused publisher, and so
+        // produced new output.
         let has_staged = !self.stages_to_send.is_empty() || !self.staging.next_turn.is_empty();
         let can_send = self.shard.has_output() || has_staged;
         let has_output = can_send && self.shard.may_send() || self.shard.has_effects();
-        // No need to poll for an owed parcel, because it rings the doorbell when it arrives.
+        // While the drain is waiting for another shard's messages, deferred events are not work
+        // yet. That shard rings the doorbell when it pushes them.
         let has_late = !self.late.is_empty() && !self.shard.defers_input();
         let is_draining = self.shard.is_draining() || has_late;
         // Receives that this turn left unarmed cannot wake the shard, so another turn must arm
@@ -221,6 +225,8 @@ impl ShardIo {
         let policy = self.handshakes.policy(listener);
         let has_stages = policy.has_stages() && relayed.is_none();
         let kind = policy.connection_type();
+        // A plain client's session starts at once. Any other is only admitted, and opened after its
+        // handshake.
         let id = match (is_welcome, has_stages || relayed.is_some()) {
             (true, false) => self.shard.connect(number, origin),
             (true, true) => self.shard.admit(number, origin, kind),

@@ -1,7 +1,7 @@
 //! Migrates sockets between shards. *Per migration.*
 //!
 //! `shard::connection_move` explains how messages keep their order meanwhile. This file moves the
-//! socket: receiving stops, the last send completes, and any unread input goes along.
+//! socket: receiving stops, the last send completes, and any unread input moves with the socket.
 //!
 //! Invariant: no input is processed for a connection until all of its state has arrived.
 
@@ -30,7 +30,8 @@ pub(super) struct Moving {
     leaving: Vec<Leaving>,
     /// Arrived connections that wait until this shard has their sessions' newer settings.
     early: Vec<MovedConnection>,
-    /// Directives whose target shard's mailbox was full, oldest first.
+    /// Directives (messages to other shards' threads) whose target shard's mailbox was full, oldest
+    /// first.
     unsent: VecDeque<(ShardId, Directive)>,
 }
 
@@ -115,8 +116,8 @@ impl Moving {
         });
     }
 
-    /// Hands over the connections that can leave now. Must be called after pushing parcels and
-    /// before sends.
+    /// Hands over the connections that can leave now. Must be called after this turn's messages
+    /// have been pushed to the other shards, and before sends.
     #[cold]
     pub(super) fn hand_over(&mut self, io: &mut ShardIo) {
         for leaving in std::mem::take(&mut self.leaving) {

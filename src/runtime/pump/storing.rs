@@ -24,6 +24,7 @@ impl Store {
     }
 }
 
+/// Unwraps the store, borrowing only that field of the pump.
 fn existing(store: &mut Option<Store>) -> &mut Store {
     let store = store.as_mut();
     store.expect("streams exist with JetStream only, and that has a store")
@@ -76,6 +77,7 @@ impl Pump {
     pub(super) fn handle_ring_write(&mut self, result: Result<usize, Errno>) {
         let write = self.io.driver.ring().and_then(|ring| ring.take_write());
         let write = write.expect("the ring keeps a batch until its write has completed");
+        // After a short or failed write, a worker thread repeats the whole batch.
         if result == Ok(write.bytes().len()) {
             self.end_write(write, Ok(()))
         } else {

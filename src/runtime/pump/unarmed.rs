@@ -5,8 +5,9 @@ use trunkline_base::ids::ConnectionId;
 
 /// Connections whose receives have ended and must be rearmed.
 ///
-/// The first one to be armed may use up all buffers. So connections that found no buffer go first:
-/// each waits for at most one flooding connection, however many there are.
+/// The first connection to be armed may use up all receive buffers. So connections that found no
+/// buffer go first. Each of them then waits for at most one flooding connection, however many are
+/// flooding.
 #[derive(Debug, Default)]
 pub(super) struct Unarmed {
     /// Connections that have bytes but found no buffer.

@@ -10,7 +10,7 @@ use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_protocols::wire::s2::S2;
 use trunkline_shards::shard::Shard;
 
-/// Adopts the server's own connection.
+/// Adopts one of the server's internal connections.
 pub(super) fn host(io: &mut ShardIo, socket: OwnedFd, account: AccountId) {
     if !io.is_stopping {
         let id = io.shard.host(account);
@@ -33,7 +33,8 @@ pub(super) fn link<Facts>(
     transport.is_link = true;
     begin(io, id, transport);
     if !link.opened.is_empty() {
-        // Drain first, because these bytes may have arrived after this turn's drain.
+        // Process the other shards' messages first. These bytes may have arrived after this turn's
+        // drain, and may depend on messages that it did not see.
         io.drain_lanes();
         io.read_next(id, Part::Opened(Kept::new(link.opened)));
     }
@@ -61,6 +62,7 @@ pub(super) fn frame(io: &mut ShardIo, id: ConnectionId, compresses: bool) {
     }
 }
 
+/// Adds the socket as uncounted, and starts receiving.
 fn begin(io: &mut ShardIo, id: ConnectionId, mut transport: Transport) {
     transport.is_counted = false;
     let socket = io.sockets.insert(id, transport);

@@ -20,7 +20,7 @@ pub(super) enum RingOperation {
     Write = 7,
 }
 
-/// Packs the operation (4 bits), slot (28 bits) and reuse counter (32 bits). The completion returns
+/// Packs the operation (4 bits), slot (28 bits) and generation (32 bits). The completion returns
 /// the same value.
 pub(super) fn user_data(kind: RingOperation, id: ConnectionId) -> u64 {
     let slot = id.slot.0;
@@ -28,7 +28,7 @@ pub(super) fn user_data(kind: RingOperation, id: ConnectionId) -> u64 {
     (kind as u64) << 60 | u64::from(slot) << 32 | u64::from(id.reuse)
 }
 
-/// Converts a completion into an event, if it has one.
+/// Converts a completion into an event. Returns `None` for the completion of a cancellation.
 pub(super) fn event(buffers: &Buffers, entry: &cqueue::Entry) -> Option<Event> {
     let data = entry.user_data();
     let slot = Slot((data >> 32) as u32 & ((1 << 28) - 1));
@@ -60,6 +60,7 @@ pub(super) fn event(buffers: &Buffers, entry: &cqueue::Entry) -> Option<Event> {
         kind if kind == RingOperation::Write as u64 => Event::Written { result },
         kind if kind == RingOperation::Bell as u64 => Event::Rung { is_last },
         kind if kind == RingOperation::Accept as u64 => {
+            // For an accept, the slot field holds the listener's ID.
             let listener = ListenerId(u8::try_from(slot.0).ok()?);
             let result = result.map(|_| {
                 // SAFETY: the kernel has just opened this descriptor, and no other code knows it.

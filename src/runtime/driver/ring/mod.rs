@@ -2,11 +2,11 @@
 //!
 //! The ring is set up for a single thread (`SINGLE_ISSUER | DEFER_TASKRUN | COOP_TASKRUN`), so the
 //! kernel runs completion work only when this thread enters it. An idle thread sleeps in the ring,
-//! which also polls the shard's doorbell.
+//! which also polls the shard's doorbell (its wakeup eventfd).
 //!
 //! Invariants
-//! - Submissions reach the kernel in order, however many there are. Those that it rejects for lack
-//!   of memory are resubmitted.
+//! - Submissions reach the kernel in order, however many there are. Those that the kernel rejects
+//!   for lack of memory are resubmitted.
 //! - A descriptor that a queued submission refers to stays open until the kernel has consumed the
 //!   submission ([`Ring::close`]). Otherwise its number could have been reused for another file by
 //!   then.
@@ -63,12 +63,12 @@ pub(crate) struct Ring {
     /// The batch that the kernel is writing. It is never dropped in flight, because the kernel may
     /// read it even after the ring is closed.
     writing: Option<ManuallyDrop<Write>>,
-    /// The written batch, from its completion until the pump takes it.
+    /// The written batch, from its completion until the event loop takes it with `take_write`.
     written: Option<Write>,
 }
 
 impl Ring {
-    /// Creates a ring and its receive buffers. The ring must be dropped first.
+    /// Creates a ring and its receive buffers. The ring must be dropped before the buffers.
     ///
     /// # Errors
     /// If the kernel rejects either.
@@ -98,8 +98,8 @@ impl Ring {
         Ok((ring, buffers))
     }
 
-    /// Checks that `BYTES` more bytes can be locked. They are released immediately, unlike those of
-    /// a closed ring.
+    /// Checks that `BYTES` more bytes can be locked. The test unlocks them again immediately,
+    /// whereas the kernel releases the memory of a closed ring only after a delay.
     pub(crate) fn check_lockable_memory<const BYTES: usize>(&self) -> io::Result<()> {
         // Use the stack: on the heap, the kernel may charge a whole huge page for it.
         let mut memory = [1u8; BYTES];
@@ -220,6 +220,7 @@ impl Ring {
             self.submit()?;
         }
         if !self.parting.is_empty() && !self.has_queued() {
+            // Dropping the descriptors closes them.
             self.parting.clear();
         }
         let completions = self.uring.completion();
@@ -409,7 +410,7 @@ fn tolerate(entered: io::Result<usize>) -> io::Result<Option<Errno>> {
     }
 }
 
-/// The ring's setup flags. The probe requests the same ones.
+/// The ring's setup flags. The startup check in `probe` uses the same flags.
 pub(crate) fn builder() -> io_uring::Builder {
     let mut builder = IoUring::builder();
     builder
