@@ -1,4 +1,5 @@
-//! Gives the archive's threads access to the shards and the store directory. Any call may block.
+//! Gives the threads of the archive (the continuous copy of streams in a bucket) access to the
+//! shards and the store directory. Any call may block.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,11 +29,12 @@ pub(super) struct ShardHost {
     clock: Clock,
     store: PathBuf,
     pub(super) is_in_cluster: bool,
-    /// Each stream's location in the last listing.
+    /// Each stream's shard and account in the last listing, by stream number.
     places: Arc<BTreeMap<u64, (ShardId, AccountId)>>,
     /// The streams that have since been found on another shard.
     moved: RefCell<BTreeMap<u64, ShardId>>,
-    /// The catalog revision of the last census, or `None` if streams were still awaiting adoption.
+    /// The revision of the meta group in the last snapshot, or `None` if streams were still
+    /// awaiting adoption.
     pub(super) known_catalog: Option<u64>,
 }
 
@@ -67,6 +69,7 @@ impl ShardHost {
         });
         let catalog = catalog.flatten();
         if let Some(new) = &catalog {
+            // A stream has no creation time while it is awaiting adoption.
             let is_settled = new.streams.iter().all(|it| it.created > 0);
             self.known_catalog = is_settled.then_some(new.revision);
         }
@@ -96,6 +99,7 @@ impl ShardHost {
         self.places = Arc::new(places);
         // Also ask the coordinator, because all servers of a deleted stream may be down.
         let deleted = self.call(ShardId(0), |shard| {
+            // `true` selects the deleted streams.
             shard.coordinator()?.stream_numbers(true)
         });
         all.extend(
@@ -125,7 +129,8 @@ impl ShardHost {
     }
 
     /// Runs `function` on a shard. Returns `None` if the shard has stopped. There is no timeout,
-    /// because responding drains a tap's notes, which would be lost.
+    /// because a response carries changes that the stream has then forgotten. Abandoning the
+    /// response would lose them.
     fn call<T: Send + 'static>(
         &self,
         shard: ShardId,
@@ -193,6 +198,7 @@ impl Host for ShardHost {
     fn all_streams(&self) -> Option<Vec<u64>> {
         if self.is_in_cluster {
             self.call(ShardId(0), |shard| {
+                // `false` selects the streams that exist.
                 shard.coordinator()?.stream_numbers(false)
             })?
         } else {

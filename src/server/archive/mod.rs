@@ -1,4 +1,5 @@
-//! Runs the crate `archive` against a real bucket and the shards. *Control path.*
+//! Drives the `archive` crate, which continuously copies streams to a bucket, with a real S3 client
+//! and the shards. *Control path.*
 //!
 //! One thread lists the streams once per interval, and spawns a thread for each job. No shard or
 //! file worker ever waits for these threads.
@@ -39,8 +40,8 @@ const MEMORY_SHARE: u64 = 16;
 const LAST_UPLOAD_WAIT: Duration = Duration::from_secs(3);
 /// Interval between status updates for the monitor while jobs keep finishing.
 const STATUS_EVERY: Duration = Duration::from_millis(200);
-/// Niceness of job threads. A job gives way to a shard on its core, but still gets a quarter of a
-/// busy core.
+/// Niceness of job threads. A job yields to a shard on its core, but still gets a quarter of a busy
+/// core.
 const NICENESS: i32 = 5;
 const FAILED_STREAMS_SHOWN: usize = 100;
 
@@ -138,6 +139,7 @@ impl Driver {
     fn run(mut self) {
         loop {
             let cluster = self.host.cluster();
+            // A clustered server cannot archive until it knows its cluster's number.
             let stop = if cluster.is_none() && self.host.is_in_cluster {
                 match self.events.1.recv_timeout(Duration::from_secs(1)) {
                     Ok(Event::Stop(sender)) => Some((sender, true)),
@@ -147,14 +149,16 @@ impl Driver {
                 self.serve(cluster)
             };
             if let Some((sender, is_complete)) = stop {
-                // The server may have given up waiting.
+                // The server may have stopped waiting.
                 let _ = sender.send(is_complete);
                 return;
             }
         }
     }
 
-    /// Runs until the server stops, or returns `None` once it has joined another cluster.
+    /// Runs the archiver. When the server stops, returns the stop request's reply channel, and
+    /// whether all changes are in the bucket. Returns `None` if the server has joined another
+    /// cluster.
     fn serve(&mut self, cluster: Option<u64>) -> Option<(Sender<bool>, bool)> {
         let mut archiver = Archiver::new(Setup {
             bucket: Arc::clone(&self.bucket) as _,

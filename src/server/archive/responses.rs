@@ -9,7 +9,8 @@ use serde::Deserialize;
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Page {
-    /// `Version` and `DeleteMarker` elements can be interleaved.
+    /// The child elements, in order. A list is needed because `Version` and `DeleteMarker` elements
+    /// can be interleaved.
     #[serde(rename = "$value", default)]
     pub(super) lines: Vec<Line>,
 }
@@ -68,6 +69,7 @@ impl Page {
     pub(super) fn read(body: &[u8]) -> Option<Page> {
         let page: Page = quick_xml::de::from_str(&String::from_utf8_lossy(body)).ok()?;
         let says_end = |it: &Line| matches!(it, Line::IsTruncated(_));
+        // Every real listing has `IsTruncated`. Without it, this is some other XML document.
         page.lines.iter().any(says_end).then_some(page)
     }
 
@@ -89,7 +91,8 @@ impl Page {
 }
 
 impl Object {
-    /// Nanoseconds since the Unix epoch. An object without a date never counts as old.
+    /// The modification time, in nanoseconds since the Unix epoch. It is `u64::MAX` if the date is
+    /// invalid, so that the object never counts as old.
     pub(super) fn modified(&self) -> u64 {
         let time = self.last_modified.parse::<jiff::Timestamp>().ok();
         time.and_then(|it| it.as_nanosecond().try_into().ok())

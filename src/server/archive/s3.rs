@@ -46,7 +46,7 @@ pub struct S3Bucket {
     prefix: String,
     /// The server-side encryption headers of each PUT.
     encryption: Vec<(&'static str, String)>,
-    /// Number of attempts for a request that gets no response, or a transient error.
+    /// Number of attempts for a request that fails with no response or with a transient error.
     pub attempts: u32,
     pub view: View,
     pub(super) status: watch::Sender<ArchiveStatus>,
@@ -141,7 +141,8 @@ impl S3Bucket {
             Ok((_, answer)) if Page::read(&answer).is_none() => return Ok(Versioning::Off),
             Ok(_) => {}
         }
-        // Objects from before versioning was enabled have no version id, so any page may decide.
+        // Objects from before versioning was enabled have no version id, so keep listing until a
+        // page shows one.
         let mut versioning = Versioning::Off;
         self.pages("", "versions=&max-keys=1000", |page, _| {
             for line in &page.lines {
@@ -230,6 +231,7 @@ impl S3Bucket {
     fn fetch(&self, name: &str, range: Option<Range<usize>>) -> Result<(u16, Vec<u8>), Error> {
         let target = match self.view {
             View::Current => name.to_owned(),
+            // Names are relative to the listed prefix, so the object itself has the empty name.
             _ => match self.versions(name, 1)?.remove("") {
                 Some(it) => format!("{name}?versionId={}", escaped(&it.version_id)),
                 None => return Err(Error::Missing(name.to_owned())),
@@ -302,7 +304,8 @@ impl S3Bucket {
     ) -> Result<(u16, Vec<u8>), ureq::Error> {
         let mut response = match kind {
             "PUT" => {
-                // The socket buffer absorbs megabytes at once, so a slow link then appears stalled.
+                // The socket buffer absorbs megabytes at once, and a slow link appears stalled
+                // while they drain. Extend the timeout by the time that this may take.
                 let silence = Some(
                     SILENCE_MAX
                         + Duration::from_secs(
@@ -335,7 +338,7 @@ impl S3Bucket {
         Ok((status, answer))
     }
 
-    /// Calls `take` with each page of a listing and its prefix, until it returns `false`.
+    /// Calls `on_page` with each page of a listing and its prefix, until it returns `false`.
     fn pages(
         &self,
         folder: &str,
@@ -371,10 +374,11 @@ impl S3Bucket {
         }
     }
 
-    /// Lists the versions that the view selects, for at least `enough` objects, keyed by their
+    /// Lists the versions that the view selects, for at least `min_count` objects, keyed by their
     /// names after `folder`.
     fn versions(&self, folder: &str, enough: usize) -> Result<BTreeMap<String, Object>, Error> {
-        // The versions of a key are listed consecutively, newest first.
+        // The selected version of each name, and whether it is a delete marker. The versions of a
+        // key are listed consecutively, newest first.
         let mut all: BTreeMap<String, (Object, bool)> = BTreeMap::new();
         let options = format!("versions=&max-keys={}", enough.clamp(PAGE.0, PAGE.1));
         let mut unfinished = None;
@@ -407,6 +411,8 @@ impl S3Bucket {
             unfinished = last
                 .and_then(|it| it.1.strip_prefix(prefix))
                 .map(str::to_owned);
+            // Count the names that are neither deleted (`it.1.1` marks a delete marker) nor
+            // unfinished.
             let mut shown = all
                 .iter()
                 .filter(|it| !it.1.1 && Some(it.0) != unfinished.as_ref());
@@ -458,7 +464,7 @@ impl Bucket for S3Bucket {
                 Line::Contents(it) => Some(listed(it.key.strip_prefix(prefix)?, it)),
                 _ => None,
             }));
-            // Some stores do not list in name order.
+            // Some stores do not list in name order, in which case all pages are needed.
             all.len() < enough || !all.is_sorted_by_key(|it| &it.name)
         })?;
         Ok(all)

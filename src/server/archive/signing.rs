@@ -1,8 +1,8 @@
 //! Signs S3 requests. `reqsign` fetches and renews the credentials, and this file supplies it with
 //! HTTP, file access and hashes. Any call may block.
 //!
-//! Invariant: only the configured credential source is queried. There is no default chain, which
-//! would end at the instance metadata address.
+//! Invariant: only the configured credential source is queried. The usual default chain of sources
+//! is not used, because it ends by contacting the instance metadata address.
 
 use aws_lc_rs::{digest, hmac};
 use bytes::Bytes;
@@ -36,6 +36,7 @@ pub(super) struct Signing {
     advice: &'static str,
 }
 
+/// Supplies `reqsign` with HTTP, file access and hashes.
 #[derive(Clone, Copy, Debug)]
 struct ThisProcess;
 

@@ -1,4 +1,6 @@
-//! Queries JetStream about streams and consumers, in order to evaluate users' grants.
+//! Queries JetStream about streams and consumers, in order to evaluate users' grants (permissions
+//! that refer to streams and consumers). An *inquiry* is one such lookup, and a *finding* is its
+//! result.
 //!
 //! Invariant: every inquiry ends with a finding. A request that is lost in an election is retried.
 
@@ -39,6 +41,7 @@ impl Lookup {
         finding
     }
 
+    /// Performs the requests of an inquiry. `Err` is a finding too: it only ends the work early.
     async fn find(&self, inquiry: &Inquiry) -> Result<Finding, Finding> {
         let grants = inquiry.permissions.grants().ok_or(Finding::Unknown)?;
         let request = match &inquiry.topic {
@@ -80,6 +83,7 @@ impl Lookup {
         let last = ATTEMPTS
             .last()
             .filter(|_| inquiry.purpose == Purpose::Publish);
+        // A lookup for a publish repeats the last timeout until its overall time limit.
         let waits = ATTEMPTS.iter().chain(last.into_iter().cycle());
         for (attempt, &wait) in waits.enumerate() {
             let sent = open.send(&subject, Vec::new(), body.to_vec()).await;
@@ -88,7 +92,8 @@ impl Lookup {
                 Err(lost) => Ok(Err(lost)),
             };
             match answer {
-                // No JetStream is reachable, so the message would not find a stream either.
+                // "No responders" even after the regular attempts: no JetStream is reachable, so
+                // the published message would not find a stream either.
                 Ok(Ok(answer)) if answer.is_empty() && attempt >= ATTEMPTS.len() => break,
                 Ok(Ok(answer)) if answer.is_empty() || is_unavailable(&answer) => sleep(wait).await,
                 Ok(Ok(answer)) => return Ok(answer),

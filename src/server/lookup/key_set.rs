@@ -19,14 +19,16 @@ const LEEWAY_SECONDS: u64 = 60;
 #[derive(Debug, Default)]
 pub struct KeySet {
     keys: Vec<Key>,
-    /// A warning for the log, worded to follow the name of the set.
+    /// A warning for the log, worded as a predicate that follows the set's name, such as "has 100
+    /// keys".
     pub(super) warning: Option<String>,
 }
 
 #[derive(Debug)]
 struct Key {
     written: WebKey,
-    /// The algorithm of the first token that this key has verified.
+    /// The algorithm of the first token that this key has verified. From then on, the key accepts
+    /// no other algorithm.
     algorithm: Cell<Option<Algorithm>>,
     public: DecodingKey,
 }
@@ -73,7 +75,7 @@ impl Header {
 /// Why a token is not valid.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Invalid {
-    /// Newer keys may verify it.
+    /// No known key has signed the token. A refreshed key set may verify it.
     UnknownKey,
     Other(String),
 }

@@ -1,5 +1,5 @@
-//! External lookups for logins and grants: account tokens, auth callout responses, OpenID Connect
-//! keys, and information about streams.
+//! External lookups for logins and for grants (permissions that refer to streams): account tokens,
+//! auth callout responses, OpenID Connect keys, and information about streams.
 //!
 //! *Control path*, on a dedicated thread that exists only if the configuration needs one of these.
 //! Signing and encryption happen here, so they cost the shards nothing.
@@ -62,7 +62,8 @@ pub const JOBS_QUEUED_MAX: usize = 16_384;
 pub struct Dependencies {
     pub bells: Doorbells,
     pub keys: ServerKeys,
-    /// Secrets for the reply subjects of requests to services, and of requests to JetStream.
+    /// Secrets from which reply subjects are generated: the first for requests to services, the
+    /// second for requests to JetStream.
     pub secrets: [Secrets; 2],
     pub logger: Logger,
     pub lookup_jobs: Receiver<LookupJob>,
@@ -89,7 +90,7 @@ pub struct Fetched {
 }
 
 impl Lookups {
-    /// Starts the thread, which calls `done` after each fetch.
+    /// Starts the thread, which calls `on_fetched` after each fetch.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
@@ -109,7 +110,7 @@ impl Lookups {
         tasks::spawn_thread("lookup", async move || {
             let lookup = Rc::new(Lookup {
                 requesters: Requesters::new(bells.clone(), "$SYS._INBOX", secrets),
-                // The permissions of leaf nodes usually let these replies pass.
+                // The permissions of leaf nodes usually let replies under `_INBOX` pass.
                 inquirers: Requesters::new(bells.clone(), "_INBOX", of_inquiries),
                 bells,
                 keys,
@@ -135,7 +136,7 @@ impl Lookups {
 
     /// Starts a fetch. The account loader limits how many run at once.
     pub fn fetch(&self, source: &Arc<TokenSource>, fetch: Fetch) {
-        // The thread lives as long as `self`.
+        // Sending cannot fail, because the thread lives as long as `self`.
         let _ = self.0.send(LookupCommand::Fetch(Arc::clone(source), fetch));
     }
 

@@ -1,5 +1,6 @@
-//! Lets a full resolver request a missing token from the other servers of its cluster. The resolver
-//! missed the push, and a login cannot wait for the next exchange (`system::token_sync`).
+//! Lets a full resolver request a missing account JWT from the other servers of its cluster. This
+//! happens if the resolver missed the push of that token, since a login cannot wait for the next
+//! periodic sync (`system::token_sync`).
 //!
 //! Invariants
 //! - A server without links sends no request, and rejects an unknown account immediately.
@@ -33,7 +34,7 @@ impl Lookup {
         if peers == 0 {
             return result;
         }
-        // This server responds too.
+        // Expect one more response than there are peers, because this server responds too.
         let mut request = self.request_token(key, peers + 1).await?;
         for _ in 0..=peers {
             let response = request.response().await?;
@@ -56,7 +57,7 @@ impl Lookup {
             let (sender, outcome) = oneshot::channel();
             let request = CommandRequest {
                 command: Command::Routes,
-                // The request may have timed out.
+                // Ignore a send error: the caller may have timed out.
                 reply: Box::new(move |outcome| drop(sender.send(outcome))),
             };
             self.bells.send_async(shard, Directive::Run(request)).await;

@@ -2,10 +2,10 @@
 //!
 //! Invariants
 //! - Known keys stay in use until a fetch returns a set without them, even an empty set.
-//! - Each issuer has one fetch task, which pauses between fetches regardless of incoming tokens.
-//!   Only a reload shortens the pause.
+//! - Each issuer has one fetch task, which has a cooldown after each fetch, whatever tokens arrive.
+//!   Only a reload shortens the cooldown.
 //! - A fetch that hangs while reading a file counts as failed. Its task starts no other fetch until
-//!   it ends.
+//!   the hanging one ends.
 
 use super::key_set::{Invalid, KeySet};
 use std::cell::RefCell;
@@ -44,7 +44,7 @@ pub(super) struct Providers {
 struct Watched {
     state: watch::Receiver<State>,
     wanted: Rc<Notify>,
-    /// Signalled on a reload, to cut the pause short.
+    /// Signalled on a reload, to cut the cooldown short.
     reloaded: Rc<Notify>,
     task: JoinHandle<()>,
 }
@@ -132,8 +132,8 @@ impl Providers {
         let mut verdict = verify(&known);
         if verdict == Err(Invalid::UnknownKey) {
             wanted.notify_one();
-            // During a pause, the client is rejected immediately. Its next attempt finds the new
-            // keys.
+            // During the cooldown, the client is rejected immediately. Its next attempt finds the
+            // new keys.
             if !known.is_pausing && state.changed().await.is_ok() {
                 known = state.borrow_and_update().clone();
                 verdict = verify(&known);
@@ -207,8 +207,8 @@ async fn keep_fetching(
             state.is_pausing = true;
         });
         let _ = timeout(PAUSE, reloaded.notified()).await;
-        // Do not notify: logins wait for a change only while a fetch is due, and would mistake this
-        // for its result.
+        // Return `false` so that watchers are not notified. Logins wait for a change only while a
+        // fetch is due, and would mistake this for its result.
         state.send_if_modified(|state| {
             state.is_pausing = false;
             false
@@ -263,6 +263,7 @@ fn discover(provider: &OidcProvider) -> Result<String, String> {
     );
     let document = serde_json::from_slice::<serde_json::Value>(&get(provider, &url)?);
     let document = document.map_err(|why| format!("{url:?} did not return JSON: {why}"))?;
+    // The keys may only come over plain HTTP if the issuer itself uses it.
     let is_safe = |keys: &&str| {
         is_safe_for_keys(keys) && (keys.starts_with("https:") || issuer.starts_with("http:"))
     };

@@ -21,7 +21,8 @@ use trunkline_base::secrets::Secrets;
 use trunkline_net::conversation::{ClientEvent, LocalClient};
 use trunkline_runtime::doorbell::Doorbells;
 
-/// Maximum number of pending requests per account. Each holds little more than one `CONNECT`.
+/// Maximum number of pending requests per account. Each takes about as much memory as the `CONNECT`
+/// of the client that it is for.
 const WAITING_MAX: usize = 4096;
 /// Capacity of an account's queue of requests that are ready to be written.
 const UNWRITTEN_MAX: usize = 16;
@@ -71,7 +72,7 @@ impl Requesters {
         }
     }
 
-    /// Registers a request that can buffer `room` unread responses.
+    /// Registers a request that can buffer `capacity` unread responses.
     ///
     /// # Errors
     /// If the account has too many pending requests.
@@ -149,6 +150,7 @@ impl Requester {
                     }
                     yield_now().await;
                 }
+                // Stay connected while requests are pending, even if the connection is idle.
                 Err(_) if !self.waiting.borrow().is_empty() => {}
                 Ok(Event::Write(None)) | Err(_) => return Ok(()),
             }
@@ -157,8 +159,8 @@ impl Requester {
 }
 
 impl Request {
-    /// Waits for the account's earlier requests, and yields so that each other account can do one
-    /// unit of work. Call this before CPU-heavy work.
+    /// Waits for the account's earlier requests, and then yields, so that other accounts get to
+    /// run. Call this before CPU-heavy work, so that accounts share the thread fairly.
     pub(super) async fn take_turn(&self) {
         let _turn = self.requester.turn.acquire().await;
         yield_now().await;

@@ -1,4 +1,4 @@
-//! Reads and stores account tokens through the configured resolver. Any call may block.
+//! Reads and stores account tokens (JWTs) through the configured resolver. Any call may block.
 
 use crate::lookup::token_files;
 use std::sync::Arc;
@@ -36,6 +36,7 @@ pub struct TokenSource {
 }
 
 impl TokenSource {
+    /// Prepares the resolver that `trust` configures.
     /// # Errors
     /// If a file of `resolver_tls` cannot be used.
     pub fn new(trust: &Arc<Trust>) -> Result<TokenSource, String> {
@@ -129,8 +130,9 @@ impl TokenSource {
         })
     }
 
-    /// Whether the resolver stores a new token for an account that is not loaded. A cache must
-    /// replace an existing file, or the old token would apply at the next login.
+    /// Whether a new token must be stored even though its account is not loaded. A cache stores it
+    /// only if it already has a file for the account, since otherwise the old token would apply at
+    /// the next login.
     pub fn keeps(&self, key: &str) -> bool {
         match &self.trust.resolver {
             Resolver::Memory | Resolver::Url { .. } => false,

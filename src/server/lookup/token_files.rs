@@ -63,7 +63,7 @@ pub fn read(directory: &TokenDirectory, key: &str) -> Result<String, String> {
 /// Like `read`, for a cache. The file's modification time records its last use.
 ///
 /// # Errors
-/// Also if the last use was more than `ttl` ago, unless `ttl` is zero.
+/// As for `read`, and also if the last use was more than `ttl` ago, unless `ttl` is zero.
 pub fn read_cached(directory: &TokenDirectory, key: &str, ttl: Duration) -> Result<String, String> {
     let age = used_at(directory, key).and_then(|at| at.elapsed().ok());
     if !ttl.is_zero() && age > Some(ttl) {
@@ -118,7 +118,7 @@ pub fn save(directory: &TokenDirectory, key: &str, token: &str) -> Result<(), St
             .write_all(token.as_bytes())
             .and_then(|()| file.sync_all());
         if let Err(error) = written.and_then(|()| fs::rename(&new, &path)) {
-            // The first error is the one to report.
+            // Ignore a failure of the cleanup, and report the original error.
             let _ = fs::remove_file(&new);
             return Err(error);
         }
@@ -140,7 +140,8 @@ fn sync(directory: &TokenDirectory) -> io::Result<()> {
     File::open(&directory.path)?.sync_all()
 }
 
-/// Deletes an account's token file, or renames it. A missing token is not an error.
+/// Deletes an account's token file, or renames it, depending on the directory's `deletion` setting.
+/// A missing token is not an error.
 ///
 /// # Errors
 /// If the file cannot be changed.

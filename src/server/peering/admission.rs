@@ -11,10 +11,12 @@ use trunkline_configuration::config::Cluster;
 use trunkline_routing::auth::{ServerCredentials, has_same_route_auth};
 use trunkline_routing::links::{Family, LinkCloseReason};
 
-/// The admission rules of each port that the server has.
+/// The admission rules of the route port and the gateway port, where configured. Both are expressed
+/// as `Cluster` options.
 pub(super) type Rules = Vec<(Family, Cluster)>;
 
 impl Shared {
+    /// Checks a server's credentials, one password at a time across all connections.
     pub(super) async fn admits(&self, credentials: ServerCredentials, rules: Cluster) -> bool {
         let turn = Arc::clone(&self.passwords).acquire_owned().await;
         let is_admitted = spawn_blocking(move || {
@@ -64,9 +66,11 @@ impl Shared {
             _ => self.gateways().borrow().credentials(),
         };
         for credentials in all {
+            // A link whose certificate fails the `pinned_certs` check is closed without a password
+            // check.
             let why = if credentials.is_pinned(&rules) {
-                // Bypass the `passwords` semaphore, so that strangers' password guesses cannot
-                // delay this.
+                // Bypass the `passwords` semaphore, so that password guesses from unauthenticated
+                // peers cannot delay this.
                 let judged = credentials.clone();
                 let rules = Arc::clone(&rules);
                 let is_admitted = spawn_blocking(move || judged.is_admitted(&rules)).await;

@@ -1,7 +1,8 @@
 //! Connects to the first of several addresses that responds. *Control path.*
 //!
 //! A host that is down may drop packets rather than refuse them. Attempts therefore overlap, as in
-//! RFC 8305, so that such a host delays neither the other hosts nor its own reconnection.
+//! RFC 8305, so that such a host does not delay the attempts to other hosts, and is reached
+//! promptly once it is back.
 
 use super::connection::Broken;
 use futures_lite::future::or;
@@ -19,7 +20,7 @@ const BEGUN_WITHIN: Duration = Duration::from_secs(1);
 const RENEWED_EVERY: Duration = Duration::from_secs(2);
 
 /// Returns the first attempt that succeeds, with its index, and cancels the others. If all fail,
-/// returns the first that got a response, or else the first.
+/// returns the error of the first attempt that reached a server, or else that of the first attempt.
 pub(super) async fn first_of<T>(
     attempts: impl ExactSizeIterator<Item = impl Future<Output = Result<T, Broken>>>,
 ) -> (usize, Result<T, Broken>) {

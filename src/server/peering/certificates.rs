@@ -1,5 +1,6 @@
-//! The `tls` blocks of routes, gateways and remotes, loaded for use in handshakes. *At start and on
-//! reload*, on the main thread, and on the threads that watch their files.
+//! The `tls` blocks of routes, gateways and leaf node remotes, loaded for use in handshakes.
+//! Loading happens at start and on reload on the main thread, and after a file change on the thread
+//! that watches that file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use trunkline_configuration::config::{Gateway, Leafnodes, Options, Tls};
 use trunkline_net::tls_files::{self, connector};
 use trunkline_protocols::wire::tls::{Acceptor, Connector};
 
-/// The TLS configuration of all links.
+/// The TLS acceptors and connectors of all links, with their certificates.
 #[derive(Clone, Debug, Default)]
 pub struct Certificates {
     pub(super) routes: Option<TlsEndpoints>,
@@ -49,7 +50,7 @@ impl Certificates {
             .any(|connector| connector.revocations.is_some())
     }
 
-    /// Loads the files of the blocks for which `is_due` holds, leaving the others unchanged.
+    /// Loads the files of the blocks for which `should_load` holds, leaving the others unchanged.
     ///
     /// # Errors
     /// The first error, with the name of its file or option.
@@ -73,8 +74,8 @@ impl Certificates {
         Ok(())
     }
 
-    /// Adopts the blocks that `renewed` has loaded from the same options, leaving the others
-    /// unchanged.
+    /// Takes over the blocks that are loaded in `reloaded`, leaving the others unchanged. Both
+    /// values must come from the same `Options`, because remotes are matched by position.
     pub fn renew(&mut self, renewed: Certificates) {
         self.routes = renewed.routes.or_else(|| self.routes.take());
         self.gateways = renewed.gateways.or_else(|| self.gateways.take());

@@ -1,5 +1,5 @@
 //! A connection to another server during its handshake. It exchanges protocol lines through the
-//! same stages that it will use on its shard. *Control path.*
+//! same stages (TLS, WebSocket, S2) that it will use on its shard. *Control path.*
 
 use std::io;
 use std::net::SocketAddr;
@@ -50,7 +50,7 @@ pub(super) enum Broken {
 }
 
 impl Broken {
-    /// Whether this is a normal way for a probe, a restart or a reload to end an accepted
+    /// Whether this is a normal way for a port probe, a restart or a reload to end an accepted
     /// connection.
     pub(super) fn is_expected(&self) -> bool {
         match self {
@@ -83,6 +83,8 @@ impl Reader for Opened {
         bytes.len()
     }
 
+    /// There is no work budget here. Returns `false`, which stops decoding, once too much is
+    /// buffered.
     fn pay(&mut self, _steps: usize) -> bool {
         self.0.len() <= OPENED_BYTES_MAX
     }
@@ -105,8 +107,8 @@ impl Connection {
         }
     }
 
-    /// Performs the server side of a TLS handshake, and returns the peer's certificate. `what`
-    /// names the kind of link.
+    /// Performs the server side of a TLS handshake, and returns the peer's certificate. `link_kind`
+    /// is for error messages.
     pub(super) async fn accept_tls(&mut self, acceptor: &Arc<Acceptor>, what: &str) -> Shown {
         let handshake = TlsHandshake::new(acceptor);
         self.secure_within(acceptor.timeout(), handshake, Vec::new(), what)
@@ -226,9 +228,11 @@ impl Connection {
         connect.ok_or(Broken::Unexpected)
     }
 
-    /// Waits for `INFO`, answering pings in the meantime.
+    /// Waits for `INFO`, responding to pings in the meantime.
     pub(super) async fn expect_info(&mut self) -> Result<RouteInfo, Broken> {
         loop {
+            // `Ok` is a reply to send before reading on. `Err` ends the wait, with the `INFO` if
+            // there is a valid one.
             let read = |op: RouteOp<'_>| match op {
                 RouteOp::Info(json) => Err(serde_json::from_slice::<Box<_>>(json).ok()),
                 RouteOp::Ping => Ok(reply::PONG),
@@ -342,8 +346,9 @@ impl Broken {
         matches!(self, Broken::Unreachable(_))
     }
 
-    /// The error for a port that sends nothing, which may be waiting for TLS. `setting` is the
-    /// option that would make this server start with TLS.
+    /// The error for a port that sends nothing. Unless this server has already started TLS, the
+    /// port may be waiting for it. The message then suggests `setting`, the option that makes this
+    /// server start with TLS.
     pub(super) fn silent(has_begun: bool, setting: &str) -> Broken {
         if has_begun {
             Broken::late()

@@ -99,7 +99,8 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkInf
 
 /// Establishes the outbound link to another cluster.
 pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
-    // Prefer the error from a server that responded over that from one that is down.
+    // The error to report. One from a server that was reached takes precedence over one from a
+    // server that is down.
     let mut failure = String::new();
     let mut has_answer = false;
     let mut left: Vec<&RouteUrl> = dial.urls.iter().collect();
@@ -113,6 +114,8 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
         let (index, connected) = attempts::first_of(each).await;
         let url = left[index];
         let is_answer = connected.is_ok();
+        // After a connect, only the winner is used up. Otherwise all URLs of this round have
+        // failed.
         left.drain(if is_answer {
             index..index + 1
         } else {

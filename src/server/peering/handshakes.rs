@@ -64,7 +64,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
                     format!("{address} - Replica link rejected: {broken}"),
                 );
                 // A replica link races with the route to its server, and is dialled again if it
-                // loses.
+                // loses, so this rejection counts as expected.
                 shared.count_refusal(address, &broken.to_string(), true);
             }
             return;
@@ -188,8 +188,8 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
             Ok((connection, facts)) => return shared.hand_over(connection, facts),
             Err(failure) => failure,
         };
-        // A name may resolve to all servers of the cluster, so try its other addresses unless
-        // rejected.
+        // A name may resolve to all servers of the cluster, so try its other addresses unless a
+        // server rejected the dial.
         if matches!(failure, DialFailure::Refused(_)) {
             break;
         }
@@ -276,8 +276,8 @@ async fn join(
     })
 }
 
-/// Sends just enough of the handshake for the dialled server to detect and log the name conflict
-/// itself.
+/// Sends just enough of the handshake for the dialled server to detect and log the conflict of
+/// server or cluster names itself.
 async fn reveal_name_conflict(
     shared: &Shared,
     dial: &Dial,
@@ -311,8 +311,8 @@ pub(super) fn login(own: &RouteInfo, url: &RouteUrl) -> RouteConnect {
     }
 }
 
-/// Performs the TLS handshake if the cluster uses TLS: as the client if `dialled` names a host, and
-/// otherwise as the server. Returns the peer's certificate.
+/// Performs the TLS handshake if the cluster uses TLS: as the client if `dialled_host` is given,
+/// and otherwise as the server. Returns the peer's certificate.
 pub(super) async fn secure(
     shared: &Shared,
     connection: &mut Connection,
@@ -342,7 +342,8 @@ pub(super) fn stage_for(compression: Compression) -> Option<S2> {
     (compression != Compression::Off).then(|| S2::new(compression != Compression::Uncompressed))
 }
 
-/// This server's `INFO` once the compression is agreed. `s2_auto` is announced as such.
+/// This server's `INFO` once the compression is agreed. If `s2_auto` is configured, it is announced
+/// instead of the level that it chose.
 fn own_info(shared: &Shared, agreed: Compression) -> RouteInfo {
     let mut info = shared.membership().borrow().own_info();
     if agreed == Compression::Off || info.compression != Compression::AUTO.name() {

@@ -38,9 +38,9 @@ use trunkline_protocols::wire::websocket::framing::Framing;
 use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::links::{HubDial, Introduction};
 
-/// Establishes the link to a remote.
+/// Establishes the link to a remote, which is a hub that this leaf node is configured to dial.
 pub(super) fn dial(shared: Rc<Shared>, mut dial: HubDial) -> impl Future<Output = ()> {
-    // Look this up now, because a reload may reassign the index before the task runs.
+    // Look up the TLS connectors now, because a reload may reassign the index before the task runs.
     let tls = shared.tls.borrow().of_remotes.get(dial.index).cloned();
     async move {
         let joined = join(&shared, &mut dial, tls.unwrap_or_default()).await;
@@ -218,7 +218,7 @@ async fn log_in(
     while is_answered && !info.connect_info {
         info = connection.expect_info().await?;
     }
-    // nats-server rejects an old version immediately after that `INFO`.
+    // nats-server rejects an old version immediately after the `INFO` that answers `CONNECT`.
     connection.check_peer_error().await?;
     info.headers &= own.headers;
     Ok(Introduction {

@@ -2,8 +2,9 @@
 //!
 //! It accepts on the route and gateway ports, dials routes, gateways and hubs, and performs TLS,
 //! the login and the `INFO` exchange. `routing::links` makes the decisions. The connection is then
-//! handed to its shard, with its stages and any bytes already received. A shard therefore never
-//! waits for DNS, and sees no unauthenticated server, apart from leaf nodes (docs/decisions/0016).
+//! handed to its shard, with its stages (TLS, WebSocket, S2) and any bytes already received. A
+//! shard therefore never waits for DNS, and sees no unauthenticated server, apart from leaf nodes
+//! (docs/decisions/0016).
 //!
 //! | file | contents |
 //! |---|---|
@@ -16,12 +17,12 @@
 //! | `certificates` | the `tls` blocks of all of these |
 //! | `revocation` | closes the links whose certificates are revoked |
 //! | `attempts` | connects to the first of several addresses that responds |
-//! | `names` | DNS lookups |
+//! | `dns` | DNS lookups |
 //! | `connection` | protocol lines over a socket, through TLS, WebSocket and S2 |
 //!
 //! Invariants
-//! - Every handshake has a timeout, and their number is bounded. At the limit, a new one evicts the
-//!   oldest.
+//! - Every handshake has a timeout, and the number of inbound handshakes is bounded. At the limit,
+//!   a new one evicts the oldest.
 //! - A shard receives a link before any command about that link.
 //! - A reload that changes the admission rules applies to all links. Existing links are rechecked,
 //!   and a handshake that started before the reload fails.
@@ -109,7 +110,8 @@ pub struct Dependencies {
     pub bells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
-    /// Link events from the shards. The channel is unbounded, because the links limit their volume.
+    /// Link events from the shards. The channel is unbounded, because each link limits how many
+    /// events it sends.
     pub news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
     pub secrets: Secrets,
 }
@@ -129,7 +131,7 @@ enum Order {
 }
 
 impl Peering {
-    /// Starts the thread, which calls `changed` whenever its snapshot changes.
+    /// Starts the thread, which calls `on_change` whenever its snapshot changes.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
@@ -175,7 +177,7 @@ impl Peering {
 
     /// Applies a new configuration, which the shards already have.
     pub fn reload(&self, setup: Setup) {
-        // The thread lives as long as `self`.
+        // Sending cannot fail, because the thread lives as long as `self`.
         let _ = self.0.send(Order::Reload(Box::new(setup)));
     }
 
@@ -189,8 +191,8 @@ impl Peering {
     }
 }
 
-/// State shared by the thread's tasks. [`Shared::settle`] must be called after each change to a
-/// state machine.
+/// State shared by the thread's tasks. [`Shared::settle`] must be called after each change to one
+/// of the state machines: `membership` (routes), `gateways` and `hubs` (leaf node remotes).
 #[derive(Debug)]
 struct Shared {
     membership: Option<RefCell<Membership>>,
@@ -198,7 +200,7 @@ struct Shared {
     hubs: RefCell<Hubs>,
     placement: RefCell<Placement>,
     own: RefCell<RouteInfo>,
-    /// Used only when there is no membership.
+    /// The topology to report when there is no `membership` to provide one.
     topology: RefCell<Topology>,
     tls: RefCell<Certificates>,
     mail: UnboundedSender<(ShardId, Directive)>,
@@ -267,7 +269,7 @@ impl Shared {
         gateways.expect("only a server with a gateway block has gateways")
     }
 
-    /// Applies `act` to the membership, and executes the resulting effects.
+    /// Applies `f` to the membership, and executes the resulting effects.
     fn change<T>(&self, act: impl FnOnce(&mut Membership, Now) -> T) -> T {
         let result = act(&mut self.membership().borrow_mut(), self.clock.now());
         self.settle();
@@ -304,7 +306,7 @@ impl Shared {
     }
 
     fn post(&self, shard: ShardId, directive: Directive) {
-        // The delivery task lives as long as the thread.
+        // Sending cannot fail, because the delivery task lives as long as the thread.
         let _ = self.mail.send((shard, directive));
     }
 
@@ -371,7 +373,7 @@ impl Shared {
         self.log(level, text);
     }
 
-    /// Logs and counts a rejected connection. `what` names the kind of link.
+    /// Logs and counts a rejected connection. `link_kind` names the kind of link.
     fn note_refusal(&self, what: &str, address: SocketAddr, why: &str, is_expected: bool) {
         self.log_rate_limited(format!("{address} - {what} refused: {why}"));
         self.count_refusal(address, why, is_expected);
@@ -538,7 +540,8 @@ impl Shared {
         (topology, status)
     }
 
-    /// Accepts connections, and runs `greet` for each. `what` names the kind of link for the log.
+    /// Accepts connections, and runs `handshake_fn` for each. `link_kind` names the kind of link
+    /// for the log.
     async fn accept<F: Future<Output = ()> + 'static>(
         self: Rc<Self>,
         socket: OwnedFd,

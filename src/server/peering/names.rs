@@ -5,8 +5,8 @@
 //!
 //! Invariants
 //! - There is at most one lookup per name at a time, however often the name is dialled.
-//! - A result that arrives too late for one dial is used by the next. Any other dial starts a fresh
-//!   lookup.
+//! - A result that arrives too late for one dial is used by the next. A result is never reused once
+//!   a dial has consumed it.
 
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use std::cell::RefCell;
@@ -20,7 +20,8 @@ use trunkline_os::clock::Clock;
 
 /// How long a dial waits for a lookup. It then fails, which frees its slot for other dials.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// How long an unused result is kept. Longer than the longest delay between dials.
+/// How long an unused result is kept. It exceeds the longest delay between dials, so the next dial
+/// finds the result.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent lookups.
 const THREADS_MAX: usize = 128;

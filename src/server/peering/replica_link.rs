@@ -1,5 +1,5 @@
-//! The handshake of a replica link. It starts like that of a route, on the same port. *Control
-//! path.*
+//! The handshake of a replica link, a connection between shards of two servers over which streams
+//! are replicated. The handshake starts like that of a route, on the same port. *Control path.*
 //!
 //! ```text
 //! dialled server                     server that dials
@@ -29,7 +29,7 @@ pub(super) struct Agreed {
     rules_number: u64,
 }
 
-/// Responds to an authenticated server that has requested a link between the shards `asked`.
+/// Responds to an authenticated server that has requested a link between `requested_shards`.
 pub(super) async fn welcome(
     shared: &Shared,
     connection: &mut Connection,
@@ -45,6 +45,7 @@ pub(super) async fn welcome(
     }
     Ok(Agreed {
         met,
+        // The dialling server lists its own shard first, so swap them.
         shards: [asked[1], asked[0]],
         rules_number,
     })

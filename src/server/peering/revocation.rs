@@ -1,5 +1,5 @@
-//! Closes the links to servers whose certificates are revoked. *After a reload, and after new
-//! certificate files.*
+//! Closes the links to servers whose certificates are revoked. *Runs after a reload, and when
+//! certificate files change.*
 //!
 //! A link is checked against the revocation lists of the `tls` block that it was established with.
 //! The shards check inbound leaf nodes, in the same way as clients.

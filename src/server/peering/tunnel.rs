@@ -1,7 +1,8 @@
 //! Tunnels a leaf node connection through an HTTP proxy. *Control path.*
 //!
-//! A connection has only one TLS stage, which is needed for the hub. This thread therefore
-//! terminates the TLS of an `https://` proxy itself, and relays the bytes through a socket pair.
+//! A `Connection` supports only one layer of TLS, which is needed for the hub. This thread
+//! therefore terminates the TLS of an `https://` proxy itself, and relays the bytes through a
+//! socket pair.
 
 use super::Shared;
 use super::connection::{Broken, Connection};
@@ -48,7 +49,8 @@ pub(super) async fn open(
         connection.expect_head().await
     };
     let response = timeout(within, exchange).await;
-    // A proxy does not respond while the hub's host does not.
+    // A proxy stays silent while the hub's host is not responding, so a timeout counts as
+    // unreachable.
     let response = response.unwrap_or_else(|_| Err(Broken::late()));
     let failed = |why| Broken::Unreachable(format!("failed to read proxy response: {why}"));
     let response = response.map_err(failed)?;
@@ -70,7 +72,7 @@ async fn relay(outer: Connection, connector: &Connector, host: &str) -> Result<C
         let (mut from_link, mut to_link) = ours.split();
         let inwards = copy(&mut from_proxy, &mut to_link);
         let outwards = copy(&mut from_link, &mut to_proxy);
-        // The link detects the closed socket, and logs it.
+        // Ignore the result: the link detects the closed socket, and logs it.
         let _ = or(inwards, outwards).await;
     });
     // A connection only reads and writes, so a Unix socket can stand in for a TCP socket.

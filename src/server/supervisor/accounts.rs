@@ -1,4 +1,5 @@
-//! Drives the account loader in operator mode. *Control path*, on the main thread.
+//! Drives the account loader in operator mode, where each account is defined by a token (a JWT).
+//! *Control path*, on the main thread.
 //!
 //! Account changes are distributed like a reload: shard 0 gets the new settings first, then the
 //! others. Changes that arrive in the meantime are batched.
@@ -6,7 +7,8 @@
 //! Invariants
 //! - The server accepts only tokens signed by a trusted operator, whereas nats-server stores others
 //!   too.
-//! - A token is written to its file before it takes effect, and before the request is answered.
+//! - A token is written to its file before it takes effect, and before the request gets its
+//!   response.
 
 use super::Broker;
 use crate::lookup::token_files;
@@ -146,7 +148,7 @@ pub fn load_now<W>(
 
 impl OperatorMode {
     /// Loads the accounts that the server needs at startup: the configured ones, the system
-    /// account, and those in `with_streams`. Returns `None` without operators.
+    /// account, and those in `accounts_with_streams`. Returns `None` without operators.
     ///
     /// # Errors
     /// If the resolver cannot be used.
@@ -189,7 +191,8 @@ impl OperatorMode {
     }
 
     /// Handles a system account without a valid token. If it has no token at all, its users may log
-    /// in to push one. An unreadable token does not allow that, because it may have revoked them.
+    /// in to push one. An unreadable token does not allow that, because that token may have revoked
+    /// those users.
     fn bootstrap(&mut self, system: &str) {
         if self.source.lacks(system) {
             self.loader().use_placeholder_for(system);
@@ -256,6 +259,7 @@ impl OperatorMode {
                 }
             }
             Err(_) if self.loader.has_placeholder(&fetch.key) => {}
+            // Log at most once per second.
             Err(why) if std::mem::replace(&mut self.warned_at, now) != now => {
                 self.log(
                     Level::Warn,
@@ -267,7 +271,7 @@ impl OperatorMode {
         self.loader().fetched(&fetch, result);
     }
 
-    /// Handles a request of the system account.
+    /// Handles a `$SYS` request to update, merge or delete account tokens.
     pub(super) fn change(
         &mut self,
         ClaimsRequest { change, reply }: ClaimsRequest,

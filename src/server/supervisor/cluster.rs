@@ -1,5 +1,6 @@
-//! The supervisor's side of clustering: the route and gateway ports, the peering thread, and the
-//! topology that clients see. *Control path*, on the main thread.
+//! The supervisor's side of clustering: the route and gateway ports, the peering thread (which
+//! establishes links to other servers), and the topology that clients see. *Control path*, on the
+//! main thread.
 //!
 //! A new topology is distributed like a reload, so the shards and the monitor have a single source
 //! for `INFO`. Changes that arrive in the meantime are deferred, and the latest wins.
@@ -116,6 +117,7 @@ impl Peers {
 
 /// The initial topology that clients see, before any other server is known.
 pub(super) fn first_topology(options: &Options, ports: &Ports) -> Result<Topology, String> {
+    // `None` means that a cluster name must be generated. A standalone server has an empty name.
     let name = match &options.cluster {
         Some(cluster) => cluster.name.clone(),
         None => (options.cluster_name_without_port.clone()).or_else(|| Some(String::new())),
@@ -168,9 +170,9 @@ impl Broker<'_> {
         }
     }
 
-    /// Passes the configuration to the peering thread once it is in effect on all shards, so that
-    /// other servers may learn of it. Starts the thread if this is the first configuration that
-    /// needs it.
+    /// Passes the configuration to the peering thread. Call this only once the configuration is in
+    /// effect on all shards, because other servers will now learn of it. Starts the thread if this
+    /// is the first configuration that needs it.
     ///
     /// # Errors
     /// If the thread cannot be spawned.

@@ -1,4 +1,5 @@
-//! Reads configuration files and the environment on behalf of `config`, which does no I/O.
+//! Reads configuration files and the environment on behalf of the `config` module, which does no
+//! I/O.
 //!
 //! *Control path*, on the main thread, where it may block.
 
@@ -26,6 +27,7 @@ impl Surroundings for ProcessSurroundings {
     }
 
     fn link_target(&self, path: &str) -> Option<String> {
+        // Return `None` unless `path` is a symbolic link.
         std::fs::read_link(path).ok()?;
         let target = std::fs::canonicalize(path).ok()?;
         target.into_os_string().into_string().ok()

@@ -2,7 +2,8 @@
 //! may block on a file.
 //!
 //! It polls the files' metadata, following symbolic links. inotify would miss changes on network
-//! file systems, and a symlink that is swapped further up the path, as in Kubernetes.
+//! file systems. It would also miss a symlink that is swapped further up the path, as in
+//! Kubernetes.
 //!
 //! Invariant: a change is reported once, when two consecutive polls have seen the same files.
 
@@ -28,7 +29,8 @@ type Stamps = Vec<Option<Stamp>>;
 struct Stamp {
     inode: (u64, u64),
     bytes: u64,
-    /// The ctime. It also changes with the permissions, and no program can set it back.
+    /// The ctime, in seconds and nanoseconds. Unlike the mtime, it also changes with the
+    /// permissions, and no program can set it back.
     changed_at: (i64, i64),
 }
 

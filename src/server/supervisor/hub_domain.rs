@@ -11,12 +11,13 @@ use std::time::Duration;
 use trunkline_base::log::Level;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a cluster member waits for the catalog, which lists the other members' streams. It
-/// never arrives if they have disabled their JetStream.
+/// How long a cluster member waits for the meta group's state, which lists the other members'
+/// streams. That state never arrives if those members have disabled their JetStream.
 const CATALOG_WAIT: Duration = Duration::from_secs(10);
 
 impl Broker<'_> {
-    /// The time until the next check, or `None` if the server can no longer defer to a hub.
+    /// The time until the next check, or `None` if the server can no longer switch to its hub's
+    /// JetStream.
     pub(super) fn hub_domain_due_in(&self) -> Option<Duration> {
         let settings = &self.running.settings;
         let is_open = !self.running.request.as_ref()?.uses_jetstream_of_hub
@@ -25,6 +26,8 @@ impl Broker<'_> {
         is_open.then_some(POLL_INTERVAL)
     }
 
+    /// Switches to the hub's JetStream, once it is clear that this server shares the hub's domain
+    /// and has no streams.
     pub(super) fn advance_hub_domain(&mut self) {
         let settings = &self.running.settings;
         let now = self.clock.now();

@@ -33,6 +33,7 @@ pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Cert
     let cluster = cluster.map(|(cluster, address)| {
         let system = settings.system.map(|id| settings.accounts.name(id));
         let system = system.map(str::to_owned);
+        // The system account gets a pinned route of its own. Avoid listing it twice.
         let system = system.filter(|name| !cluster.accounts.contains(name));
         let gateway_url = gateway.as_ref().map(|it| it.own.gateway_url.clone());
         links::Setup {
@@ -166,8 +167,8 @@ fn urls(advertised: Option<&HostPort>, host: &str, listening: Option<SocketAddr>
         return vec![host_port(host, port.unwrap_or(listening.port()))];
     }
     if !listening.ip().is_unspecified() {
-        // Keep the configured name: given the IP address instead, a client would discover its own
-        // server as a new one.
+        // Keep the configured host name. Given the IP address instead, a client would mistake the
+        // server that it is connected to for a newly discovered one.
         return vec![host_port(listening_host(host), listening.port())];
     }
     let is_useful = |one: &SocketAddr| !one.ip().is_loopback();
@@ -176,7 +177,7 @@ fn urls(advertised: Option<&HostPort>, host: &str, listening: Option<SocketAddr>
 }
 
 /// The single host and port at which other servers can reach a listener. For a wildcard listener,
-/// that is the first address, and a loopback address only if there is no other.
+/// that is the machine's first address other than loopback, or loopback if there is no other.
 fn reachable(advertised: Option<&HostPort>, host: &str, listening: SocketAddr) -> (String, u16) {
     if let Some(HostPort { host, port }) = advertised {
         return (host.clone(), port.unwrap_or(listening.port()));

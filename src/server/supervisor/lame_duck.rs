@@ -1,11 +1,11 @@
 //! The state machine of lame duck mode.
 //!
 //! ```text
-//! Serving ── begin ──► ClosingDoors ── doors_closed ──► Leaving ── all deserted ──► (stop)
+//! Serving ── start ──► ClosingListeners ── listeners_closed ──► Draining ── all drained ──► (stop)
 //! ```
 //!
 //! Invariant: the shards enter lame duck mode only after shard 0 has accepted its last connection.
-//! A shard without clients reports that it is deserted, and must not be given a client afterwards.
+//! A shard without clients reports that it is drained, and must not be given a client afterwards.
 
 use trunkline_base::ids::{ShardId, ShardSet};
 
@@ -15,7 +15,7 @@ pub(super) enum LameDuck {
     Serving,
     /// Shard 0 is closing the listening sockets.
     ClosingDoors,
-    /// The shards are disconnecting their clients. Those in `deserted` have none left.
+    /// The shards are disconnecting their clients. Those in `drained` have none left.
     Leaving { deserted: ShardSet },
 }
 
@@ -24,7 +24,7 @@ impl LameDuck {
         !matches!(self, LameDuck::Serving)
     }
 
-    /// Records that shard 0 was ordered to stop accepting connections.
+    /// Records that shard 0 was told to stop accepting connections.
     pub(super) fn begin(&mut self) {
         *self = LameDuck::ClosingDoors;
     }
@@ -41,7 +41,7 @@ impl LameDuck {
     }
 
     /// Records that a shard has no clients, which it may report repeatedly. Returns whether all
-    /// `shards` have reported it.
+    /// `shards` are now drained.
     pub(super) fn deserted(
         &mut self,
         shard: ShardId,

@@ -63,7 +63,7 @@ impl TlsBlocks {
         Ok(all)
     }
 
-    /// Loads the files of the blocks for which `is_due` holds, leaving the others unchanged.
+    /// Loads the files of the blocks for which `should_load` holds, leaving the others unchanged.
     ///
     /// # Errors
     /// The first error, with the name of its file or option.
@@ -91,7 +91,7 @@ impl TlsBlocks {
         Ok(())
     }
 
-    /// Adopts the blocks that `renewed` has loaded, leaving the others unchanged.
+    /// Takes over the blocks that are loaded in `reloaded`, leaving the others unchanged.
     pub(super) fn renew(&mut self, renewed: TlsBlocks) {
         self.peers.renew(renewed.peers);
         for (own, new) in [
@@ -142,9 +142,10 @@ impl TlsBlocks {
 /// The configuration of one listener.
 struct Listener<'a> {
     address: ListenerAddress<'a>,
-    /// The stages that connections pass through before their sessions start.
+    /// Selects the stages (such as TLS and WebSocket) that connections pass through before their
+    /// sessions start.
     policy: ListenerPolicy,
-    /// The log message that precedes the address.
+    /// The start of the log line that announces the listener. The address follows it.
     announcement: String,
     /// The listener's list in the ports file, and the scheme of its URLs there.
     ports: (&'static str, &'static str),
@@ -305,7 +306,7 @@ pub(super) fn policies(options: &Options, tls: &TlsBlocks) -> ListenerPolicies {
         .collect()
 }
 
-/// Takes the sockets on which the HTTP thread accepts.
+/// Removes from `listening` the sockets on which the HTTP thread accepts instead of shard 0.
 pub(super) fn take_relayed(
     all: &mut ListeningSockets,
     policies: &ListenerPolicies,
@@ -368,6 +369,7 @@ impl OpenListeners {
             // all servers.
             peers: cluster.map_or(0, |it| it.routes.len().max(2) as u64),
             routes_a_peer: cluster.map_or(0, |it| {
+                // The pool, one route per pinned account, and one for the system account.
                 u64::from(it.pool_size) + it.accounts.len() as u64 + 1
             }),
             sockets,

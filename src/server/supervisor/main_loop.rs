@@ -43,7 +43,7 @@ impl Broker<'_> {
         }
     }
 
-    /// Unpins the shards while other programs use their cores.
+    /// Unpins the shards while other programs use their cores, and pins them again afterwards.
     fn check_cores(&mut self) {
         let now = self.clock.now();
         let Some(moved) = self.pinning.as_mut().and_then(|pinning| pinning.look(now)) else {
@@ -127,11 +127,13 @@ impl Broker<'_> {
                     self.log(Level::Fatal, format!("Shard {shard} has failed: {why}"));
                     break 1;
                 }
-                // All shards were already ready, and they stop only in `stop`.
+                // Neither is expected here: all shards were ready before this loop, and they stop
+                // only in `stop`.
                 Ok(Message::Report(Report::Ready(..) | Report::Stopped(_))) => {}
                 Err(_) => break 1,
             }
         };
+        // Hand over the streams' leadership first, except after a failure or SIGINT.
         self.stop(code == 0 && !is_hasty);
         code
     }

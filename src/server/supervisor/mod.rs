@@ -24,7 +24,7 @@
 //! | `accounts` | drives the account loader in operator mode |
 //! | `cluster` | the route and gateway ports, and the peering thread |
 //! | `hub_domain` | defers to the JetStream of a hub that has the same domain |
-//! | `introductions` | builds the `INFO` that this server sends to other servers |
+//! | `peer_info` | builds the `INFO` that this server sends to other servers |
 //! | `pinning` | decides whether the shards are pinned to their cores |
 //! | `service_manager` | reports the broker's state to systemd |
 //! | `watchdog` | checks that every shard is still running |
@@ -146,7 +146,8 @@ struct Broker<'a> {
     running: Running,
     reloading: Option<Reloading>,
     operator_mode: Option<OperatorMode>,
-    /// Started once the options first need it.
+    /// The thread for external lookups. `None` until the options first need it. Until then,
+    /// `unstarted_lookups` holds what it needs to start.
     lookups: Option<Lookups>,
     unstarted_lookups: Option<(
         crate::lookup::Dependencies,
@@ -166,6 +167,7 @@ struct Broker<'a> {
     /// `None` if the shards are not pinned, or must stay on their cores.
     pinning: Option<Pinning>,
     lame_duck: LameDuck,
+    /// When this server first found that it shares its hub's JetStream domain.
     has_hub_domain_since: Option<Now>,
 }
 
@@ -205,8 +207,8 @@ impl Broker<'_> {
     fn send(&self, shards: impl Iterator<Item = ShardId>, directive: impl Fn() -> Directive) {
         for shard in shards {
             let mut waiting = Some(directive());
-            // Retry while the shard drains its full mailbox. Only a dead shard never does, and then
-            // the process exits.
+            // Retry while the shard drains its full mailbox. A dead shard never drains it, so stop
+            // retrying then: the process is about to exit.
             while let Some(directive) = waiting.take() {
                 waiting = self.bells.tell(shard, directive);
                 if self.shards[shard.index()].is_finished() {

@@ -8,7 +8,7 @@
 //! ```text
 //! Pinned ─── crowding >= CROWDING_HIGH ───► Unpinned
 //!    ▲                                         │
-//!    └── crowding < CROWDING_LOW for calm_for ─┘
+//!    └── crowding < CROWDING_LOW for a while ──┘
 //! ```
 //!
 //! Invariants
@@ -53,7 +53,7 @@ pub(super) enum Move {
 }
 
 impl Pinning {
-    /// `shards` must currently be pinned.
+    /// Starts watching `shards`, which must currently be pinned.
     pub(super) fn new(shards: Vec<ThreadId>, now: Now) -> Pinning {
         Pinning {
             shards,
@@ -113,7 +113,8 @@ impl Seen {
         let ran: Duration = lately.iter().map(|shard| shard.ran).sum();
         let shares = lately.iter().map(|shard| {
             // Discount the time that this process's own threads may have used on the shard's core.
-            // That includes other shards only while they are unpinned.
+            // Other shards count among those threads only while unpinned, since pinned shards never
+            // share a core.
             let others = if is_pinned { ran } else { shard.ran };
             let own = process.saturating_sub(others);
             let slices = u32::try_from(shard.slices).unwrap_or(u32::MAX);
@@ -132,8 +133,8 @@ const WAKING_TAKES: Duration = Duration::from_micros(20);
 const QUIET: u32 = 50;
 
 /// The pinning policy: unpin as soon as other programs interfere, and pin again after a calm
-/// period. That period doubles if the interference returns soon, so next to permanently busy
-/// programs the shards are rarely pinned.
+/// period. That period doubles if the interference returns soon. On a machine that other programs
+/// keep busy, the shards are therefore rarely pinned.
 #[derive(Debug, Default)]
 struct Policy {
     state: State,

@@ -32,7 +32,8 @@ pub(super) fn raise_descriptor_limit(logger: &Logger) {
 pub(super) fn enlarge_descriptor_table() {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let count = RawFd::try_from(limit).map_or(DESCRIPTORS, |limit| limit.min(DESCRIPTORS));
-    // The table keeps its size when the descriptor is closed. If this fails, it grows later.
+    // Opening the highest descriptor grows the table, which keeps its size once the descriptor is
+    // closed. If this fails, the table grows on demand.
     drop(fcntl_dupfd_cloexec(std::io::stderr(), count - 1));
 }
 

@@ -1,7 +1,7 @@
 //! The pid file and the ports file, through which other programs find a running server.
 //!
-//! *Control path.* Each file is written atomically, under a temporary name that is then renamed. As
-//! in nats-server, the pid file stays when the server exits, and the ports file is removed.
+//! *Control path.* Each file is written atomically, under a temporary name, and then renamed. As in
+//! nats-server, the pid file stays when the server exits, and the ports file is removed.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -81,7 +81,8 @@ impl PortsFile {
 /// The addresses of all interfaces, ordered by interface and with IPv4 before IPv6. Empty if they
 /// cannot be listed.
 ///
-/// They replace a wildcard address, here and in the `connect_urls` of `INFO`.
+/// These addresses stand in for a wildcard address, in the ports file and in the `connect_urls` of
+/// `INFO`.
 pub fn interface_addresses() -> Vec<IpAddr> {
     let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     interfaces.sort_cold_by_key(|interface| (interface.index, interface.ip().is_ipv6()));
@@ -184,8 +185,8 @@ fn is_ours(metadata: &fs::Metadata) -> bool {
 }
 
 /// Creates a file exclusively. Another process can guess the name and plant something there, such
-/// as a symlink to one of our files. That is removed without being opened, and so is a leftover
-/// from an earlier process with the same pid.
+/// as a symlink to one of our files. Anything found at `path` is therefore removed without being
+/// opened, including a leftover from an earlier process with the same pid.
 fn create_new(path: &Path, mode: u32) -> io::Result<fs::File> {
     let create = || {
         OpenOptions::new()
@@ -204,7 +205,7 @@ fn create_new(path: &Path, mode: u32) -> io::Result<fs::File> {
     }
 }
 
-/// As in nats-server.
+/// Readable only by the owner, as in nats-server.
 const PID_FILE_MODE: u32 = 0o600;
 /// World-readable, so that any user's tools can find the server.
 const PORTS_FILE_MODE: u32 = 0o644;

@@ -3,7 +3,7 @@
 //! 1. All fallible steps come first: reading, comparing, compiling accounts, opening the log,
 //!    loading certificates. A reload that fails here has changed nothing, and reports the reason.
 //! 2. The main thread then updates what it owns: files and the log.
-//! 3. Shard 0 gets the new settings, and orders the other shards to close clients if there are too
+//! 3. Shard 0 gets the new settings, and tells the other shards to close clients if there are too
 //!    many. When it has finished, the other shards get the settings. The reload is logged once the
 //!    last shard has finished.
 //!
@@ -70,7 +70,7 @@ pub(super) struct Reloading {
     waiting: usize,
     /// Another reload was requested in the meantime.
     again: bool,
-    /// Requests that await the outcome of this reload. `askers_of_next` await the next one.
+    /// Requests that await the outcome of this reload. `next_requesters` await the next one.
     askers: Vec<ReloadReply>,
     askers_of_next: Vec<ReloadReply>,
     /// Set if only account tokens or the topology changed. Holds the work that waits for the
@@ -108,6 +108,7 @@ impl Broker<'_> {
             Err(why) => {
                 let text = format!("Failed to reload server configuration: {why}");
                 self.log(Level::Error, text);
+                // `true` means that the reload was rejected.
                 self.monitor.iter().for_each(|it| it.record_reload(true));
                 self.service_manager.reload_refused();
                 answer(askers, &Err(why));
@@ -163,6 +164,7 @@ impl Broker<'_> {
         let digest = file.map(|file| format!("({})", file.digest));
         let digest = digest.unwrap_or_default();
         self.info(format!("Reloaded server configuration {digest}"));
+        // `false` means that the reload was not rejected.
         self.monitor.iter().for_each(|it| it.record_reload(false));
         answer(askers, &Ok(()));
         self.service_manager.ready();
@@ -287,7 +289,8 @@ impl Broker<'_> {
         self.distribute(reload, askers, None);
     }
 
-    /// Distributes new settings that are based on the current configuration.
+    /// Distributes settings that differ only in accounts, topology or certificates, without
+    /// rereading the configuration file.
     pub(super) fn distribute_settings(&mut self, next: Settings, waiters: Vec<(Waiter, Outcome)>) {
         self.running.settings = Arc::new(next);
         let reload = Reload {

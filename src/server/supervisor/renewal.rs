@@ -23,7 +23,8 @@ impl Broker<'_> {
         self.reloading.is_none().then(|| at.since(self.clock.now()))
     }
 
-    /// If a round is due, applies the files that have changed, and requests the next polls.
+    /// If a round of polls is due, applies the files that have changed, and requests the next
+    /// polls.
     pub(super) fn advance_certificates(&mut self) {
         if self.certificates_due_in() != Some(Duration::ZERO) {
             return;
@@ -94,6 +95,7 @@ impl Broker<'_> {
             peering.renew_certificates(blocks.peers.clone());
         }
         self.tell_monitor();
+        // With no account changes, this makes a copy of the settings that affects no session.
         match settings.with_accounts(&[], &[]) {
             Ok(same) => {
                 let next = same.with_revocations(blocks.revocations());

@@ -48,7 +48,8 @@ impl<'a> ServiceManager<'a> {
         (!half.is_zero()).then_some(half)
     }
 
-    /// Requests a timeout extension whenever there was [`progress`], until the result is dropped.
+    /// Starts a thread that requests a timeout extension whenever there was [`progress`]. It runs
+    /// until the returned ticker is dropped.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
@@ -64,7 +65,8 @@ impl<'a> ServiceManager<'a> {
             // begins shutdown.
             if observer.take_progress() {
                 // Some managers run the watchdog during startup. Send the keep-alive first and
-                // separately, because in systemd it cancels an extension of the watchdog timeout.
+                // separately, because in systemd a keep-alive cancels any earlier extension of the
+                // watchdog timeout.
                 if watchdog.is_some() {
                     let _ = send(&[NotifyState::Watchdog]);
                 }
@@ -122,8 +124,8 @@ impl<'a> ServiceManager<'a> {
     }
 }
 
-/// Formats a request for `time` more from now. The `sd_notify` crate's own variant is limited to
-/// about an hour.
+/// Formats a request to extend the timeout until `time` from now. The `sd_notify` crate's own
+/// variant is limited to about an hour.
 fn extension(time: Duration) -> String {
     let microseconds = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     format!("EXTEND_TIMEOUT_USEC={microseconds}")

@@ -1,9 +1,11 @@
-//! Handles signals from the start of the process. *Start-up; then a thread of its own.*
+//! Handles signals from the start of the process. *Set up at startup, and then runs on its own
+//! thread.*
 //!
 //! - No signal is lost. HUP and USR1 received during startup wait in the inbox, and the main thread
 //!   handles them afterwards.
 //! - Until clients are accepted, TERM, INT and USR2 exit the process immediately. Startup may block
-//!   for long on a configuration file, a name server or the store, and the store is crash-safe.
+//!   for a long time on a configuration file, a name server or the store. Exiting at once is safe,
+//!   because the store is crash-safe.
 //! - Signals that do not terminate a Go program do not terminate the broker: SIGIO and the like are
 //!   ignored.
 //! - QUIT and ABRT terminate it immediately, even as a container's first process.
@@ -53,7 +55,7 @@ pub(super) struct Start(Mutex<StartState>);
 #[derive(Debug, Default)]
 struct StartState {
     logger: Option<Logger>,
-    /// USR2 arrived before there was a log.
+    /// USR2 arrived before there was a logger, and is handled once there is one.
     wants_lame_duck: bool,
     /// Socket files to remove on an early exit.
     files: Vec<Weak<SocketFile>>,
@@ -66,8 +68,8 @@ impl Inbox {
     /// # Errors
     /// If the process is out of descriptors or threads.
     pub fn open() -> io::Result<Inbox> {
-        // The kernel delivers to PID 1 only the signals that it has handlers for. The exit code is
-        // nats-server's.
+        // The kernel delivers to PID 1 only the signals that it has handlers for. Exit with code 2,
+        // as nats-server does.
         if std::process::id() == 1 {
             for signal in [SIGQUIT, SIGABRT] {
                 register_conditional_shutdown(signal, 2, Arc::new(true.into()))?;
@@ -145,8 +147,8 @@ impl Start {
 }
 
 impl StartState {
-    /// Exits the process if the signal requests it and startup has not finished. At that point,
-    /// lame duck mode has no clients to wait for.
+    /// Exits the process if the signal requests it and startup has not finished. This includes
+    /// USR2, because lame duck mode has no clients to wait for yet.
     fn end_early(&mut self, signal: i32) {
         if self.is_over || !matches!(signal, SIGINT | SIGTERM | SIGUSR2) {
             return;

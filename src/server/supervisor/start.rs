@@ -96,9 +96,9 @@ impl<'a> Broker<'a> {
         let (monitor, monitored) = open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
         let server_ports = ServerPorts::open(options)?;
         let (mut listening_sockets, listeners) = OpenListeners::open(options, &inbox.start)?;
-        // Write the pid file after opening the ports, which fails for a second server with this
-        // configuration, but before opening the store, so that tools can signal a server that is
-        // still starting.
+        // Write the pid file after opening the ports, so that a second server with this
+        // configuration fails before it overwrites the file. Write it before opening the store, so
+        // that tools can signal a server that is still starting.
         if let Some(path) = &options.pid_file {
             process_files::write_pid_file(path).map_err(|error| error.to_string())?;
         }
@@ -409,8 +409,8 @@ impl<'a> Broker<'a> {
                 Ok(Message::Report(Report::Failed(shard, why))) => {
                     return Err(format!("Shard {shard} {why}"));
                 }
-                // Signals and clients may arrive during startup. `watch` handles these messages
-                // later.
+                // Signals and clients may arrive during startup. `run_main_loop` handles these
+                // messages later.
                 Ok(
                     early @ (Message::Signal(_)
                     | Message::ReloadAsked(_)
@@ -453,7 +453,7 @@ fn announce(logger: &Logger, identity: &Identity, server_id: &str, server_name: 
 /// The scheme and the address of the monitoring port.
 type MonitorAddress = (&'static str, SocketAddr);
 
-/// Opens the monitoring port, if one is configured. Health checks are answered from then on.
+/// Opens the monitoring port, if one is configured. Health checks are served from then on.
 fn open_monitor(
     options: &Options,
     tls: Option<&Acceptor>,

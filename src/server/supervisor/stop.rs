@@ -1,4 +1,4 @@
-//! Shuts down a running broker: streams hand over leadership and answer pending requests,
+//! Shuts down a running broker: streams hand over leadership and respond to pending requests,
 //! connections close, and files are synced. *Control path.* Each step has a timeout, so a hung
 //! shard or disk cannot prevent the shutdown.
 
@@ -16,16 +16,16 @@ use trunkline_runtime::directive::{Directive, Report};
 /// How long the shards may take to close their connections.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// How long the streams may take to answer their pending requests, before connections are closed.
+/// How long the streams may take to respond to their pending requests, before connections are
+/// closed.
 const STREAMS_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// How long stream leaders may take to hand over. The next constant is the interval for polling the
-/// shards.
+/// How long stream leaders may take to hand over. The shards are polled every
+/// `HANDOVER_POLL_INTERVAL`.
 const HANDOVER_WAIT_MAX: Duration = Duration::from_secs(3);
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long the final sync may go without progress. The next constant is the interval for polling
-/// it.
+/// How long the final sync may go without progress. It is polled every `SYNC_POLL_INTERVAL`.
 const SYNC_STALL_MAX: Duration = Duration::from_secs(30);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -34,7 +34,8 @@ impl Broker<'_> {
         self.info("Initiating Shutdown...");
         // Disable the watchdog: from here on, only the timeouts below apply.
         self.watchdog = Watchdog::default();
-        // If the thread cannot start, the service manager's own timeout applies.
+        // Report progress to the service manager. If the reporting thread cannot start, the service
+        // manager's own timeout applies.
         let _reports = ServiceManager::report_progress();
         self.service_manager.stopping();
         if self.archive.take().is_some_and(|archive| !archive.stop()) {
@@ -73,7 +74,7 @@ impl Broker<'_> {
     }
 
     /// Transfers the leadership of replicated streams to other servers. Returns once the streams
-    /// have answered all requests that they accepted or that were in flight to them.
+    /// have responded to all requests that they accepted or that were in flight to them.
     #[allow(clippy::disallowed_methods, reason = "this thread may wait")]
     fn hand_over_streams(&self) {
         if self.running.store.is_none() || self.running.settings.options.cluster.is_none() {
@@ -85,6 +86,8 @@ impl Broker<'_> {
             self.send_to_all(|| Directive::HandOver(sender.clone()));
             drop(sender);
             let left = HANDOVER_WAIT_MAX.saturating_sub(self.clock.now().since(began));
+            // A shard sends only while its handover is unfinished, so an error means that all are
+            // done, or that the time is up.
             if reports.recv_timeout(left).is_err() {
                 return;
             }
@@ -92,8 +95,8 @@ impl Broker<'_> {
         }
     }
 
-    /// Lets the streams answer their pending pull requests. Returns once the responses are on their
-    /// way to the clients' shards, which then close the clients.
+    /// Lets the streams respond to their pending pull requests. Returns once the responses are on
+    /// their way to the clients' shards, which can then close the clients.
     fn stop_streams(&self) {
         let (sender, reports) = std::sync::mpsc::channel();
         self.send_to_all(|| Directive::StopStreams(sender.clone()));

@@ -16,17 +16,18 @@ const DISK_DEFAULT: u64 = 1 << 40;
 /// The subdirectory of `store_dir` that holds the store.
 const STORE: &str = "jetstream";
 
-/// Determines the memory limit, the store's directory, and its disk limit. That is three quarters
-/// of the free space plus the space that the store already uses, so that a restart does not lower
-/// it.
+/// Determines the memory limit, the store's directory, and its disk limit. The disk limit is three
+/// quarters of the free space, plus the space that the store already uses, so that a restart does
+/// not lower the limit.
 ///
 /// # Errors
 /// nats-server's message, if the accounts' limits add up to more than is available.
 pub(super) fn find(options: &mut Options) -> Result<(), String> {
     let budget = memory::budget(options.memory_limit);
     options.memory = budget;
-    // A restore holds a whole message in this budget, of which one account gets at most seven
-    // eighths.
+    // The memory budget for assets (streams and consumers) must fit a whole message, because a
+    // restore buffers one there. It needs a margin, since one account gets at most seven eighths of
+    // it.
     let assets_min = u64::from(options.max_payload) * 3 / 2;
     let Some(jetstream) = &mut options.jetstream else {
         return Ok(());
@@ -156,7 +157,7 @@ pub(super) fn keep(
             Err("config reload not supported for the archive of jetstream".to_owned())
         }
         (Some(jetstream), Some(opened)) => {
-            // A reload never lowers a default.
+            // Keep the limits that were detected earlier, so that a reload never lowers a default.
             let running = old.jetstream.as_ref().unwrap_or(opened);
             jetstream.found = running.found;
             if let Some(parent) = parent_of_store(jetstream.directory()) {

@@ -48,7 +48,7 @@ use trunkline_wal::Replay;
 pub(super) struct Spawned {
     pub(super) bells: Doorbells,
     pub(super) account_changes: AccountChanges,
-    /// Present only with JetStream.
+    /// The stream events for the monitor's history. Present only with JetStream.
     pub(super) history: Option<HistorySource>,
     pub(super) shards: Vec<JoinHandle<()>>,
     pub(super) ticker: Option<Ticker>,
@@ -120,7 +120,7 @@ pub(super) fn spawn(
         .unzip();
     let (streams, replay) = found.unwrap_or_default();
     let streams = streams.into_iter().map(|one| (one.directory, one.restored));
-    // In a cluster, the catalog decides which of the streams run.
+    // In a cluster, the meta group decides which of the streams run.
     let (mut for_coordinator, streams) = if options.is_replicated() {
         (Some((streams.collect(), replay)), Vec::new())
     } else {
@@ -248,7 +248,7 @@ impl OpenStore {
         }))
     }
 
-    /// The account of each stream.
+    /// The account of each stream, excluding the server's internal streams.
     pub(super) fn accounts(&self) -> impl Iterator<Item = &str> {
         let directories = self.streams.iter().map(|stream| &*stream.directory);
         let of_streams = directories.filter(|one| !self.directory.is_internal(one));

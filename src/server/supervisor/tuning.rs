@@ -1,5 +1,6 @@
-//! Lets tests reach, with a few messages, states that otherwise need large streams: many segments,
-//! index files and checkpoints. A release build ignores the environment variable. *At the start.*
+//! Lets tests use a few messages to reach states that otherwise need large streams: many segments,
+//! index files and checkpoints. A release build ignores the environment variable that enables this.
+//! *At the start.*
 
 use trunkline_jetstream::capacity::{Capacity, Tuning};
 

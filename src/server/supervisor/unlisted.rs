@@ -22,11 +22,11 @@ use trunkline_shards::shard::{front_shard_of, place};
 
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
-/// Number of streams that a shard adopts per turn.
+/// Number of streams that a shard adopts at a time.
 const STREAMS_A_TURN: usize = 8;
 
-/// Spawns a thread that retries the directories of `accounts` until all are listed. `seed` is a
-/// secret.
+/// Spawns a thread that retries the directories of `accounts` until all are listed. `seed` seeds
+/// the random numbers of recovery, and must be secret.
 ///
 /// # Errors
 /// If the thread cannot be spawned.
@@ -69,8 +69,9 @@ fn adopt(
     let front = front_shard_of(account, bells.shards());
     let placed = place(found, bells.shards());
     let mut parts: Vec<_> = (0..).map(ShardId).zip(placed).collect();
-    // Start with the front shard, so that the catalog knows a stream before its host does. Requests
-    // are rejected until all shards know their streams.
+    // Start with the shard of the account's JetStream frontend, which takes its API requests, so
+    // that the frontend knows a stream before the shard that runs it does. The end of the listing
+    // comes last: requests are rejected until all shards know their streams.
     parts.swap(0, front.index());
     parts.push((front, vec![Inherited::end_of_listing(account)]));
     for (shard, mut streams) in parts {

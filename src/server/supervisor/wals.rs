@@ -8,7 +8,8 @@ use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::wal::page_cache_of;
 use trunkline_wal::{Inheritance, Replay, Settings};
 
-/// Computes the arguments for each shard's WAL. The first WAL inherits all members.
+/// Computes the settings and the initial state of each shard's WAL. The first WAL gets the
+/// recovered state of all Raft members, and the others start empty.
 pub(super) fn of_shards(
     count: u8,
     memory: u64,

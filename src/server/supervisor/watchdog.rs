@@ -1,12 +1,12 @@
 //! Checks that every shard is still running, so that a service manager can restart a hung broker.
 //!
 //! *Control path.* Twice per watchdog timeout, the main thread pings every shard, which responds
-//! between two steps of a turn. That costs one directive and one report per shard: a few
-//! microseconds every ten seconds.
+//! from its event loop. That costs one message each way per shard: a few microseconds every ten
+//! seconds.
 //!
 //! Invariant: the service manager gets a keep-alive only after every shard has responded since the
-//! previous one. If a shard hangs, the main thread stops pinging, and the timeout expires. It also
-//! expires if the main thread hangs.
+//! previous keep-alive. If a shard hangs, the main thread stops pinging, and the timeout expires.
+//! It also expires if the main thread hangs.
 
 use std::io;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -66,8 +66,7 @@ impl Drop for Ticker {
 }
 
 impl Ticker {
-    /// Calls `ring` every `every`, until it returns `false`.
-    ///
+    /// Calls `callback` once per `interval`, until it returns `false`.
     /// # Errors
     /// If the thread cannot be spawned.
     pub(super) fn start(

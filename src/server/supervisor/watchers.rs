@@ -1,6 +1,6 @@
 //! The threads that poll the files of `tls` blocks with `watch_files`, and read those that have
-//! changed. *Control path.* The main thread triggers them once per second, and never waits for
-//! them.
+//! changed. *Control path.* The main thread triggers them once per second (a *round*), and never
+//! waits for them.
 //!
 //! Invariants
 //! - Each block has one thread with at most one poll outstanding. Files that hang therefore hold up
@@ -41,14 +41,14 @@ struct Watcher {
 #[derive(Debug)]
 struct WatcherThread {
     looks: Sender<()>,
-    /// One response per poll.
+    /// One response per poll: `None` if there is nothing new.
     answers: Receiver<Option<Reading>>,
 }
 
 /// The outcome of reading the changed files of a block.
 #[derive(Debug)]
 pub(super) struct Reading {
-    /// Contains only what is built from this block.
+    /// The loaded blocks, of which only the watched one is set, or why it could not be loaded.
     pub(super) outcome: Result<Box<TlsBlocks>, String>,
     pub(super) warnings: Vec<String>,
 }
@@ -105,7 +105,8 @@ impl Watcher {
         let Some(thread) = &self.thread else {
             match WatcherThread::start(self.block.clone(), Arc::clone(options)) {
                 Ok(thread) => (self.thread, self.silent_rounds) = (Some(thread), 0),
-                // Each round retries, but only the first failure is reported.
+                // Each round retries the spawn. `silent_rounds` doubles as a flag here, so that
+                // only the first failure is reported.
                 Err(error) if self.silent_rounds == 0 => {
                     self.silent_rounds = 1;
                     events.push(FileEvent::NoThread(error));
@@ -119,7 +120,7 @@ impl Watcher {
                 events.push(FileEvent::Recovered);
             }
             events.extend(answer.map(FileEvent::Read));
-            // The thread runs as long as this sender exists.
+            // Sending cannot fail, because the thread runs as long as this sender exists.
             let _ = thread.looks.send(());
         } else {
             self.silent_rounds = self.silent_rounds.saturating_add(1);

@@ -6,7 +6,8 @@ use trunkline_base::clock::Now;
 
 const FIRST: Duration = Duration::from_millis(250);
 const LAST: Duration = Duration::from_secs(10);
-/// Minimum interval between two publications, except those triggered by a request.
+/// A scheduled publication is postponed until this long after the previous one, or until the
+/// current interval has passed if that is shorter.
 const APART_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]

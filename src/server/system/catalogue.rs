@@ -31,9 +31,9 @@ pub(super) enum Service {
     OfAccount(OfAccount),
     /// The statistics of all accounts.
     AllAccounts,
-    /// The number of an account's subscriptions on a subject.
+    /// The number of an account's subscriptions to a subject (`NSUBS`).
     SubscriptionCount,
-    /// The same count, with a plain-text request.
+    /// Like `SubscriptionCount`, but the request is plain text (`$SYS.DEBUG.SUBSCRIBERS`).
     Subscribers,
     UserInfo,
     /// Waits until the other servers have this server's subscriptions. Trunkline only.
@@ -53,8 +53,8 @@ pub(super) enum Service {
 }
 
 impl Service {
-    /// The admission table's row for a message to `subject`, or `None` if the message is not a
-    /// request.
+    /// The kind of request that a message to `subject` is, for deciding who may send it, or `None`
+    /// if the message is not a request.
     pub(super) fn row(self, subject: &str) -> Option<Request> {
         use TokenService::{Delete, List, Lookup, Pack, Update, UpdateOf};
         Some(match self {
@@ -152,8 +152,8 @@ pub(super) fn of_cluster(id: &str, name: &str) -> impl Iterator<Item = (String, 
         .map(|(subject, event)| (subject, Service::Peer(event)))
 }
 
-/// Whether other servers would treat a message on this subject as a server event. A reply sent
-/// there could forge a shutdown, for example.
+/// Whether other servers would treat a message on this subject as a server event. A client could
+/// otherwise use it as a reply subject to forge an event, such as a shutdown.
 pub(super) fn is_peer_event(subject: &str) -> bool {
     subject.starts_with("$SYS.SERVER.")
         || subject.starts_with("$SYS.ACCOUNT.")
@@ -293,6 +293,7 @@ pub(super) const ACCOUNT_STATISTICS: Form = with(
     ],
 );
 
+/// Each field is the JSON key in a request, its type, and the page argument that it sets.
 const SUBSCRIPTIONS: &[Field] = &[
     ("subscriptions", OptionType::Subscriptions("true"), "subs"),
     (

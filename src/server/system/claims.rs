@@ -1,4 +1,4 @@
-//! The services for account tokens, as used by `nsc push`, `nsc pull` and account servers.
+//! The services for account tokens (JWTs), as used by `nsc push`, `nsc pull` and account servers.
 //!
 //! Subjects, messages and errors are nats-server's (`accounts.go`, `events.go`). Unlike in
 //! nats-server, a token is stored only if a trusted operator has signed it.
@@ -62,7 +62,7 @@ pub(super) fn services(auth: &Auth) -> impl Iterator<Item = &'static (&'static s
     lists.iter().copied().flatten()
 }
 
-/// A request for the supervisor to change accounts.
+/// A request for the supervisor (the main thread) to change accounts.
 #[derive(Debug)]
 pub struct ClaimsRequest {
     pub change: ClaimsChange,
@@ -85,7 +85,7 @@ pub enum ClaimsChange {
 /// The result of a `ClaimsRequest`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClaimsAnswer {
-    /// Empty if the answer is not about a single account.
+    /// Empty if the response is not about a single account.
     pub account: String,
     pub message: String,
     /// Why the change was rejected.
@@ -229,8 +229,8 @@ async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option
             .envelope
             .count_refusal(SystemRejection::AccountUpdate, &answer.line());
     }
-    // Enforce a lowered connection limit before responding, unless very many clients must be
-    // closed.
+    // Enforce a lowered connection limit before responding. If very many clients must be closed,
+    // only the first batch is closed now.
     let context = handler.context.current();
     if let Some((account, _)) = context.account_named(&answer.account) {
         handler.or_log(context.close_surplus(account, CLOSED_AT_ONCE).await);

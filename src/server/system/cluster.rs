@@ -21,7 +21,8 @@ use trunkline_net::conversation::{LocalClient, ReceivedMessage};
 use trunkline_protocols::events::LeafConnected;
 use trunkline_routing::account::{Account, Accounts};
 
-/// Minimum interval between two greetings of new servers.
+/// Minimum interval between two greetings. A greeting republishes this server's statistics and
+/// client counts for a newly seen server.
 const GREETINGS_APART: Duration = Duration::from_millis(250);
 const SWEEPS_APART: Duration = Duration::from_secs(30);
 /// Maximum number of clients closed before other events are handled.
@@ -50,7 +51,7 @@ pub(super) struct Cluster {
 /// The events that must now be sent to the other servers.
 #[derive(Debug)]
 pub(super) struct DueEvents {
-    /// A new server needs the statistics.
+    /// A new server has appeared, and needs this server's statistics.
     pub(super) has_newcomer: bool,
     pub(super) accounts: Vec<AccountId>,
 }
@@ -86,6 +87,7 @@ impl Cluster {
         let token = |place| message.subject.split('.').nth(place).unwrap_or_default();
         match event {
             PeerEvent::Update => self.handle_update(&message.body, context),
+            // In `$SYS.SERVER.<id>.SHUTDOWN`, token 2 is the server's id.
             PeerEvent::Departure => self.peers.depart(token(2)),
             PeerEvent::SubscriptionCount => {
                 let count = String::from_utf8_lossy(&message.body).parse().unwrap_or(0);
@@ -98,9 +100,9 @@ impl Cluster {
         self.apply_counts(context);
     }
 
-    /// Intercepts another server's request for an account's client count, and returns whether it
-    /// did. The regular event serves as the response, because a separate response could arrive
-    /// after a newer event.
+    /// Intercepts another server's request for an account's client count, and returns whether the
+    /// message was one. The regular client count event serves as the response, because a separate
+    /// response could arrive after a newer event.
     pub(super) fn takes_request(
         &mut self,
         message: &ReceivedMessage,
@@ -150,8 +152,9 @@ impl Cluster {
         }
     }
 
-    /// Broadcasts a silence to the other servers, or requests their share of a subscriber count.
-    /// Returns the response if it can be published now.
+    /// Does the part of a response that involves other servers: broadcasts the silencing of an
+    /// alert, or requests their share of a subscriber count. Returns the response if it can be
+    /// published now.
     pub(super) fn complete(
         &mut self,
         mut answer: Publication,
@@ -211,7 +214,8 @@ impl Cluster {
         while let Some(sum) = self.sums.expired(now) {
             publish(Some(answer_of(sum)), conversation);
         }
-        // No separate timer is needed: the statistics run this function every ten seconds.
+        // No separate timer is needed: this function runs whenever the statistics are published, at
+        // least every ten seconds.
         if now >= self.sweeps_at {
             self.sweeps_at = now.after(SWEEPS_APART);
             self.peers.sweep(now);

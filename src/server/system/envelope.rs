@@ -52,7 +52,6 @@ struct Fault<'a> {
 }
 
 impl EnvelopeWriter {
-    /// `names` generates the ids of events.
     pub(super) fn new(sequence: Sequence, names: Secrets, bells: Doorbells) -> EnvelopeWriter {
         EnvelopeWriter {
             sequence,
@@ -72,7 +71,7 @@ impl EnvelopeWriter {
         rfc3339(since_epoch.unwrap_or_default())
     }
 
-    /// The current state of the server at `time`.
+    /// Describes the server for an event at `time`. Each call takes the next event sequence number.
     pub(super) fn stamp<'a>(&self, context: &'a MonitorContext, time: &'a str) -> EventServer<'a> {
         EventServer::new(
             &context.server_state().info,
@@ -98,7 +97,7 @@ impl EnvelopeWriter {
                 "an account JWT cannot be updated or deleted",
             ),
         };
-        // This is expected, because tools ask all servers for something that only some have.
+        // `NoData` is expected, because tools ask all servers for something that only some have.
         let is_expected = refusal == SystemRejection::NoData;
         let reason = Reason::new(Outcome::RefusedRequest, name).expected_if(is_expected);
         self.bells

@@ -55,6 +55,7 @@ pub(super) struct Publication {
     pub(super) body: Vec<u8>,
     /// Set for a subscriber count, to which other servers may add their own.
     pub(super) query: Option<SubscriberQuery>,
+    /// Alert state to broadcast to the other servers along with this response.
     pub(super) for_peers: Option<TroubleNotes>,
 }
 
@@ -126,8 +127,8 @@ impl RequestHandler {
         }
     }
 
-    /// Adds the services for other servers if a reload has introduced the first remote. Returns
-    /// their subjects.
+    /// Adds the services for other servers if a reload has introduced the first leaf node remote.
+    /// Returns the subjects of the added services.
     pub(super) fn add_services(&mut self, before: &MonitorContext) -> Vec<String> {
         let may_link = |context: &MonitorContext| context.server_state().options.has_peers();
         if may_link(before) || !may_link(&self.context) {
@@ -499,7 +500,8 @@ impl RequestHandler {
         );
         let body = object(&fields);
         let count = match queue {
-            // No group has an empty name, but nats-server searches for it.
+            // No queue group has an empty name, but nats-server searches for one anyway, and so
+            // counts 0.
             Some(queue) if queue.is_empty() => 0,
             queue => self.count(account, subject, queue).await? as u64,
         };
@@ -513,8 +515,8 @@ impl RequestHandler {
         })
     }
 
-    /// Counts an account's subscriptions that match `subject`. If that has wildcards, counts the
-    /// subscriptions that it covers.
+    /// Counts an account's subscriptions that match `subject`. If `subject` has wildcards, counts
+    /// the subscriptions whose subjects it covers instead.
     async fn count(
         &self,
         account: AccountId,
@@ -553,8 +555,8 @@ impl RequestHandler {
         }
     }
 
-    /// Whether the requester is a client of another server. That server answers questions about its
-    /// own clients, but a subscription to `$SYS.>` draws the request here too.
+    /// Whether the requester is a client of another server. That server responds to requests about
+    /// its own clients, but a subscription to `$SYS.>` draws the request here too.
     pub(super) fn is_from_elsewhere(&self, message: &ReceivedMessage) -> bool {
         let this_server = &self.context.server_state().info.server_name;
         requester(&message.headers).is_ok_and(|one| one.id != 0 && one.server != *this_server)
@@ -621,7 +623,8 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
         let service = Service::Tokens(*service);
         ((*subject).to_owned(), service)
     }));
-    // These come last, because a reload may add them with the first remote.
+    // These come last, because `add_services` appends them when a reload introduces the first leaf
+    // node remote.
     if state.options.has_peers() {
         let info = &state.info;
         all.extend(catalogue::of_cluster(&info.server_id, &info.server_name));
@@ -670,7 +673,7 @@ fn profile(name: &str) -> Content {
     }))
 }
 
-/// Extracts the account from a request's subject.
+/// Extracts the account from `$SYS.REQ.ACCOUNT.<account>.<service>`.
 pub(super) fn account_in(subject: &str) -> Option<&str> {
     let tokens: Vec<&str> = subject.split('.').collect();
     match tokens[..] {
@@ -697,7 +700,7 @@ fn client_in(body: &[u8]) -> Result<ClientNumber, String> {
 /// import. Requests from the system account itself do not have it.
 ///
 /// # Errors
-/// If the request has headers, but not a valid one of that name.
+/// If the request has headers, but no valid `Nats-Request-Info`.
 pub(super) fn requester(block: &[u8]) -> Result<ClientInfo, ()> {
     if block.is_empty() {
         return Ok(ClientInfo::default());

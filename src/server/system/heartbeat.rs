@@ -10,7 +10,8 @@ const INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Heartbeat {
-    /// The accounts whose last event was not at `all_published_at`.
+    /// When each account's last event was published. An account without an entry counts as
+    /// published at `default_published_at`.
     published_at: BTreeMap<AccountId, Now>,
     all_published_at: Now,
 }
@@ -50,8 +51,8 @@ impl Heartbeat {
             *account != AccountId::GLOBAL && is_over(published_at)
         };
         let due: Vec<AccountId> = in_use.into_iter().filter(is_due).collect();
-        // Drop the due entries: accounts without clients are forgotten, and the others are
-        // published now.
+        // Drop the due entries: accounts without clients are forgotten, and the caller is about to
+        // publish the others.
         self.published_at
             .retain(|_, published_at| !is_over(*published_at));
         due

@@ -1,8 +1,9 @@
-//! Serves the history of streams to clients, and exchanges it with the other servers.
+//! Serves the history of streams (a log of events about them) to clients, and exchanges it with the
+//! other servers.
 //!
 //! A server broadcasts each new event. To repair lost messages, it also broadcasts a digest of its
 //! events, periodically and when a server joins. Any server whose events differ responds by
-//! broadcasting those of the differing periods.
+//! broadcasting its events from the periods that differ.
 
 use super::envelope::Content;
 use super::handler::{Publication, RequestHandler, requester};
@@ -28,7 +29,7 @@ const ENVELOPE_BYTES: usize = 1024;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Request {
-    /// Only the system account may name another account than its own.
+    /// Only the system account may name an account other than its own.
     account: String,
     /// Empty for all streams of the account.
     stream: String,
@@ -79,8 +80,9 @@ async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Val
     Ok(json!({"total": events.len(), "offset": request.offset, "events": rows}))
 }
 
-/// A user needs the permission to see the stream, or to list all streams. For a user with grants,
-/// the session has also checked that they cover the whole stream (`Judge::history`).
+/// Checks that the requester may read this history. That takes the permission to get the stream's
+/// info or, for all streams, to list them. For a user with grants, the session has also checked
+/// that the grants cover the whole stream (`Authorizer::authorize_history`).
 async fn check_permission(
     context: &MonitorContext,
     account: &str,
@@ -117,7 +119,7 @@ fn payload_max(context: &MonitorContext) -> usize {
         .saturating_sub(ENVELOPE_BYTES)
 }
 
-/// Omits the changed fields of an event that would exceed `bytes_max`.
+/// Empties an event's list of `changes` if the event would otherwise exceed `bytes_max`.
 fn fitted(mut event: Value, bytes_max: usize) -> Value {
     if event.to_string().len() >= bytes_max {
         event["changes"] = json!([]);

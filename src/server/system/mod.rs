@@ -10,8 +10,8 @@
 //!
 //! Invariants
 //! - Requests are answered with the data of the monitor's pages. They wait in bounded queues
-//!   (`waiting`). The system account has its own queue, so other accounts cannot delay an operator.
-//!   A request that finds its queue full gets status 503.
+//!   (`request_queues`). The system account has its own queue, so other accounts cannot delay an
+//!   operator. A request that finds its queue full gets status 503.
 //! - Periodic events are built only if they have subscribers.
 //! - When the server stops, its last events are sent before any client is closed.
 //!
@@ -22,9 +22,9 @@
 //! | `claims`, `token_sync` | the services for account tokens, and their synchronization |
 //! | `envelope` | the envelope of all responses |
 //! | `options` | parses the options in a request's body |
-//! | `waiting` | the queues of pending requests |
+//! | `request_queues` | the queues of pending requests |
 //! | `user` | the response about a user's own permissions |
-//! | `silences`, `trouble_notes` | silenced alerts; their exchange, and that of planned stops |
+//! | `silences`, `trouble_notes` | silenced alerts; sharing alert state with other servers |
 //! | `history` | serves the history of streams, and exchanges it with other servers |
 //! | `purge` | deletes all streams of an account |
 //! | `storage` | the advisory about a full disk |
@@ -88,12 +88,13 @@ const START_WITHIN: Duration = Duration::from_secs(30);
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
 /// How long shutdown waits for the history file to be saved.
 const HISTORY_SAVED_WITHIN: Duration = Duration::from_millis(500);
-/// How long a flush waits for the other servers.
+/// How long a flush waits for the other servers to confirm that they have this server's
+/// subscriptions.
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
 /// Delay before reconnecting.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Limit on response bytes that the shard has not read yet. Above it, no further responses are
-/// built.
+/// Maximum number of response bytes that the shard has not read yet. Above it, no further responses
+/// are built.
 const UNWRITTEN_MAX: usize = 8 << 20;
 /// The same limit for rejections. Above it, rejections are dropped, so that responses do not queue
 /// up behind them.
@@ -193,14 +194,16 @@ struct SystemService {
     is_busy: [bool; 4],
     answers: mpsc::UnboundedReceiver<Answer>,
     answered: mpsc::UnboundedSender<Answer>,
-    /// Number of other events that take priority over the next account changes.
+    /// How many more events take priority over pending account changes. Once it is 0, account
+    /// changes come first.
     events_before_changes: u32,
     next_digest_at: Now,
     refusals: u64,
     refusals_logged_at: Now,
 }
 
-/// The classes of requesters. The requests of each class are answered one at a time.
+/// The classes of requesters: `Operator` is the system account, and `Account` is any other. The
+/// requests of each class are answered one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequesterClass {
     Operator,
@@ -303,7 +306,8 @@ impl SystemService {
         let mut events = 0_u32;
         loop {
             let event = self.next_event(announcements, &mut conversation).await;
-            // The response to a reload request must precede the events that the reload causes.
+            // Do not adopt a new state while an operator's request is in progress. The response to
+            // a reload request must precede the events that the reload causes.
             if !self.is_busy[RequesterClass::Operator as usize] {
                 self.refresh(&mut conversation).await?;
             }
@@ -408,7 +412,8 @@ impl SystemService {
     fn send_history(&self, conversation: &mut LocalClient) {
         let context = &self.handler.context;
         let events = context.history.take_unsent();
-        // While the connection is backed up, the next exchange of digests delivers the events.
+        // If the connection is backed up, skip the broadcast. The next exchange of digests delivers
+        // the events.
         if conversation.unwritten() < UNWRITTEN_MAX {
             history::send(&events, context, conversation);
         }
@@ -549,7 +554,7 @@ impl SystemService {
             *is_busy = true;
             let handler = Rc::clone(&self.handler);
             let answered = self.answered.clone();
-            // The services may have stopped.
+            // The send fails if the services have stopped, which is harmless.
             spawn_local(async move {
                 answered.send((RequesterClass::TokenSync, step.run(&handler).await))
             });
@@ -577,7 +582,7 @@ impl SystemService {
                 if !is_flushed {
                     answer.headers = UNAVAILABLE.to_vec();
                 }
-                // The services may have stopped.
+                // The send fails if the services have stopped, which is harmless.
                 let _ = answered.send((RequesterClass::Flush, Some(answer)));
             }
         });
@@ -586,8 +591,8 @@ impl SystemService {
     /// Spawns a task that builds a response.
     fn start_response(&mut self, asker: RequesterClass, (service, message): Request) {
         self.is_busy[asker as usize] = true;
-        // A statistics request without a reply subject makes the server publish them to all
-        // subscribers.
+        // A statistics request without a reply subject makes the server publish its statistics to
+        // all subscribers.
         let is_for_all = service == Service::Statistics && message.reply.is_empty();
         let to_all = is_for_all.then(|| self.statistics_subject());
         if to_all.is_some() {
@@ -602,7 +607,7 @@ impl SystemService {
             };
             // A command without a reply subject is executed, but gets no response.
             let publication = publication.filter(|answer| !answer.subject.is_empty());
-            // The services may have stopped.
+            // The send fails if the services have stopped, which is harmless.
             let _ = answered.send((asker, publication));
         });
     }
@@ -654,7 +659,8 @@ impl SystemService {
             trouble_notes::greet(&self.handler.context, conversation);
             self.token_sync.ask_soon();
         }
-        // No separate timer is needed: the statistics run this function at least every ten seconds.
+        // No separate timer is needed: this function runs for the statistics at least every ten
+        // seconds.
         if now >= self.next_digest_at
             && self
                 .handler
@@ -771,7 +777,8 @@ impl SystemService {
         Ok(())
     }
 
-    /// The old and the new subject of an account's events.
+    /// The two subjects of an account's client count events: nats-server's older form, and its
+    /// current one.
     fn subjects_of(&self, account: AccountId) -> [String; 2] {
         let server_state = self.handler.context.server_state();
         let name = server_state.accounts.name(account);

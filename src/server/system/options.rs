@@ -1,4 +1,5 @@
-//! Parses the options in a request's body: which servers it addresses, and the arguments of a page.
+//! Parses the options in a request's body: which servers it addresses, and the arguments of a
+//! monitoring page.
 //!
 //! Names, types and error messages match nats-server's option structs (`events.go`, `monitor.go`).
 
@@ -22,7 +23,7 @@ pub(super) type Field = (&'static str, OptionType, &'static str);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OptionType {
     Text,
-    /// A string that has its own type in nats-server.
+    /// A sort order. It is a string, but nats-server's error messages give it its own type name.
     Sort,
     Switch,
     /// A boolean that sets the argument `subs` to this value.
@@ -64,7 +65,8 @@ const FILTER: &[Field] = &[
     ("domain", OptionType::Text, ""),
 ];
 
-/// Requests the fields that nats-server lacks from a server with `strict_compatibility`.
+/// The option that asks a server with `strict_compatibility` to include the fields that nats-server
+/// lacks.
 const OWN: &[Field] = &[("trunkline", OptionType::Switch, "trunkline")];
 
 impl Form {
@@ -136,7 +138,7 @@ impl OptionType {
     /// Checks that `value` has this type.
     ///
     /// # Errors
-    /// The actual and the expected type.
+    /// Go's names for the actual and the expected type.
     fn check(self, value: &Value) -> Result<(), (String, &'static str)> {
         let (fits, expected) = match self {
             OptionType::Text => (value.is_string(), "string"),

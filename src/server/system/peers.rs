@@ -20,17 +20,20 @@ const SERVERS_MAX: usize = 1 << 15;
 const SERVER_ID_BYTES_MAX: usize = 128;
 /// Maximum number of tracked pairs of an account and a server. Further pairs are ignored.
 const COUNTS_MAX: usize = 1 << 18;
-/// The same timeout as in nats-server. A server sends its statistics every ten seconds.
+/// How long a server may be silent before it is forgotten, as in nats-server. A server sends its
+/// statistics every ten seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(150);
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     /// By server id.
     servers: BTreeMap<Rc<str>, Peer>,
+    /// The ids of the servers to which this one has a link.
     linked: BTreeSet<String>,
     /// The servers known without a route: in other clusters, or behind leaf nodes.
     distant: BTreeSet<Rc<str>>,
-    /// Omits servers that have no clients or leaf nodes in the account.
+    /// The counts by account and server id. Servers that have no clients or leaf nodes in the
+    /// account are omitted.
     counts: BTreeMap<AccountId, BTreeMap<Rc<str>, Counts>>,
     counts_len: usize,
     /// Accounts whose counts have changed.
@@ -47,6 +50,7 @@ pub(super) struct Counts {
 #[derive(Debug)]
 struct Peer {
     heard_at: Now,
+    /// The server's last link has ended. The entry stays so that its delayed events are ignored.
     has_left: bool,
 }
 

@@ -15,9 +15,10 @@ use trunkline_jetstream::json::is_default;
 
 const ANSWER: &str = "io.nats.jetstream.api.v1.account_purge_response";
 
-/// How long to wait for the disk between two steps.
+/// How long to wait before the next step while file deletions are in progress.
 const PAUSE: Duration = Duration::from_millis(2);
-/// Timeout of a purge, because other operator requests wait behind it.
+/// The time limit of a purge. It needs one, because other requests of the system account wait
+/// behind it.
 const PURGE_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Default, Serialize)]

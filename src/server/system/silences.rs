@@ -23,7 +23,8 @@ use trunkline_shards::shard::command::{Command, Outcome};
 /// very disk.
 const SAVED_WITHIN: Duration = Duration::from_secs(1);
 
-/// At most one write of the file runs at a time, and at most one more waits.
+/// At most one write of the file runs at a time (`WRITE_LOCK`), and at most one more waits
+/// (`WAIT_SLOT`).
 static WRITING: Mutex<()> = Mutex::const_new(());
 static WAITING: Semaphore = Semaphore::const_new(1);
 
@@ -53,7 +54,7 @@ async fn apply_silence(
     let order: SilenceRequest =
         serde_json::from_slice(&message.body).map_err(|error| format!("invalid JSON: {error}"))?;
     let requester = requester(&message.headers).map_err(|()| "the requester is unknown")?;
-    // The server has put the account into the subject.
+    // The server has put the requester's account into the subject, as its last token.
     let account = message.subject.rsplit('.').next().unwrap_or_default();
     if account != context.system_account() && context.server_state().info.auth_required {
         check_may_silence(context, account, &requester, &order).await?;
@@ -76,9 +77,9 @@ async fn apply_silence(
     Ok(silence)
 }
 
-/// Requires the permission to delete the stream, which would end its alerts anyway. `Explain` does
-/// not look up the stream, so the user's session has already checked a narrowed grant
-/// (`Judge::silence`).
+/// Checks that the requester may delete the stream, since deleting it would end its alerts anyway.
+/// `Explain` does not look up the stream, so it cannot check a grant that covers only some streams.
+/// The user's session has already done that (`Authorizer::authorize_silence`).
 async fn check_may_silence(
     context: &MonitorContext,
     account: &str,

@@ -1,4 +1,5 @@
-//! Subscriber counts that are being aggregated across servers (nats-server `debugSubscribers`).
+//! Subscriber counts that are being aggregated across servers (nats-server `debugSubscribers`). A
+//! *sum* is one pending request, with the total so far.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,7 @@ const SUM_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Sums {
-    /// Keyed by number, so the oldest is first.
+    /// Keyed by an increasing id, so the oldest is first.
     waiting: BTreeMap<u64, Sum>,
     bytes: usize,
     begun: u64,
@@ -28,8 +29,8 @@ pub(super) struct Sum {
 }
 
 impl Sums {
-    /// Starts a sum that awaits `servers` counts. Returns its number, or `None` if the limit is
-    /// reached.
+    /// Starts a sum at this server's own `count`, awaiting the counts of `servers` other servers.
+    /// Returns its id, or `None` if the limit is reached.
     pub(super) fn begin(
         &mut self,
         reply: &str,

@@ -1,8 +1,9 @@
-//! Synchronizes tokens between the full resolvers of a system, so that a server that missed a push
-//! catches up. The protocol is nats-server's (`DirAccResolver`).
+//! Synchronizes account tokens (JWTs) between servers that have full resolvers and share a system
+//! account, so that a server that missed a push catches up. The protocol is nats-server's
+//! (`DirAccResolver`).
 //!
-//! A server sends the hash of its directory when it meets a new server, and once per `interval`.
-//! Each server with a different hash responds with all its tokens.
+//! A server sends the hash of its directory when it meets a new server, and once per the resolver's
+//! `interval`. Each server with a different hash responds with all its tokens.
 //!
 //! Invariants
 //! - A token is stored only if a trusted operator has signed it, and if it is newer.
@@ -27,7 +28,8 @@ const OFFER_BYTES: usize = 128;
 #[derive(Debug, Default)]
 pub(super) struct TokenSync {
     asks_at: Now,
-    /// Pairs of account and token. A set, because most servers offer the same ones.
+    /// The tokens that other servers have offered, as pairs of account and token. It is a set,
+    /// because most servers offer the same ones.
     offered: BTreeSet<(String, String)>,
     offered_bytes: usize,
 }
@@ -101,7 +103,7 @@ impl Step {
                 ..Publication::plain(PACK, hash.to_vec())
             });
         };
-        // Skip unchanged tokens, which saves the supervisor a signature check each.
+        // Skip unchanged tokens, so that the supervisor need not check their signatures.
         let differing = move |directory: &TokenDirectory| {
             offered.retain(|(key, token)| token_files::read(directory, key).as_ref() != Ok(token));
             Ok(offered)

@@ -13,7 +13,7 @@ use trunkline_net::conversation::LocalClient;
 
 pub(super) const SUBJECT: &str = "$SYS._CONSOLE.NOTES";
 
-/// Number of silences per message. They take under 4 KiB, which fits a small `max_payload`.
+/// Number of silences per message. That many take under 4 KiB, which fits a small `max_payload`.
 const SILENCES_AT_ONCE: usize = 24;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -24,10 +24,12 @@ pub(super) struct TroubleNotes {
     cluster: String,
     /// The sender's name and id, if it is starting to stop.
     stopping: Option<[String; 2]>,
-    /// The servers that have returned from a planned stop, which they cannot know themselves.
+    /// The names of the servers that have restarted after a planned stop. A restarted server cannot
+    /// know that about itself, so the others tell it.
     returned: Vec<String>,
     silences: Vec<Silence>,
-    /// Each is parsed on its own, because a later release may have further kinds of events.
+    /// History events. Each is parsed on its own, because a later release may have further kinds of
+    /// events.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     events: Vec<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -113,7 +115,7 @@ pub(super) fn hear(body: &[u8], context: &Rc<MonitorContext>, conversation: &mut
 
     let events = notes.events.into_iter();
     context.merge_events(events.filter_map(|it| serde_json::from_value(it).ok()));
-    // While the connection is backed up, the next digest gets the response instead.
+    // While the connection is backed up, skip the response. The sender's next digest will get one.
     if let Some(digest) = &notes.digest
         && conversation.unwritten() < super::UNWRITTEN_MAX
     {

@@ -44,7 +44,7 @@ struct Subjects {
     deny: Vec<String>,
 }
 
-/// -1 means unlimited.
+/// The limits on a user's responses. `ttl` is in nanoseconds. In both fields, -1 means unlimited.
 #[derive(Debug, Serialize)]
 struct Responses {
     max: i64,

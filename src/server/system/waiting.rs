@@ -1,4 +1,5 @@
-//! Request queues, with a separate one for the system account.
+//! Request queues, with a separate one for the system account, whose users are called operators
+//! here.
 //!
 //! Invariants
 //! - A request from the system account waits only for other requests from that account.
@@ -86,7 +87,8 @@ fn weight((_, message): &Request) -> usize {
 }
 
 /// Extracts the account name from `$SYS.REQ.ACCOUNT.<name>.…` or `$SYS.REQ.USER.<name>.…`. The
-/// broker inserts it for requests that pass through an import. All other requests share a queue.
+/// broker inserts the name into requests that pass through an import. All other requests share a
+/// queue.
 fn account_of(subject: &str) -> &str {
     subject.split('.').nth(3).unwrap_or_default()
 }
