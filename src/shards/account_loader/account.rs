@@ -46,8 +46,8 @@ impl AccountBuilder<'_> {
                 "Not allowed to enable JetStream on the system account",
             );
         }
-        // A single server's streams have one replica. In a cluster, streams are spread over the
-        // servers, so this server's capacity is not the limit.
+        // A single server's streams have one replica, so the `R1` tier applies. In a cluster,
+        // streams are spread over the servers, so this server's capacity is not the limit.
         let server = options
             .jetstream
             .as_ref()
@@ -117,6 +117,7 @@ impl AccountBuilder<'_> {
         &mut self.accounts[self.id.index()]
     }
 
+    /// Records that an invalid `part` of the account is ignored, for the log.
     fn omit(&mut self, what: &str, why: &str) {
         let line = format!(
             "Error adding {what} to account [{:.200}]: {why}",
@@ -178,8 +179,8 @@ impl AccountBuilder<'_> {
             };
             let export = Export {
                 subject: claimed.subject.clone(),
-                // Activation tokens are checked per import, so a new importer does not change the
-                // exporter.
+                // No list of importers: activation tokens are checked per import, so a new importer
+                // does not change the exporter.
                 accounts: None,
                 account_token_position: claimed.account_token_position,
                 kind,
@@ -269,8 +270,8 @@ impl AccountBuilder<'_> {
         self.crossings.resolve(self.accounts, &wanted)
     }
 
-    /// Checks the activation token that the exporter issued to the importer. That it matches the
-    /// import was already checked with the importer's claims.
+    /// Checks the activation token that the exporter issued to the importer. The validation of the
+    /// importer's claims has already checked that the token matches the import.
     fn check_activation(
         &self,
         import: &claims::Import,
@@ -398,7 +399,7 @@ pub fn check_mappings(account: &claims::Account) -> Result<(), String> {
     })
 }
 
-/// The same check that `account` repeats when it compiles the mapping.
+/// Validates a mapping. The same check runs again when the account's mappings are compiled.
 fn check_mapping(mapping: &Mapping) -> Result<(), String> {
     let destinations = mapping.destinations.iter().map(|to| subject::Destination {
         subject: &to.subject,

@@ -71,6 +71,7 @@ impl Loaded {
             return false;
         };
         self.outdate(id);
+        // Rebuild the importers only if the part that they depend on has changed.
         if before.as_deref().map(offers) != token.as_deref().map(offers) {
             for importer in self.importers.get(key).cloned().unwrap_or_default() {
                 self.outdate(importer);
@@ -199,6 +200,7 @@ fn offers(token: &TrustedAccount) -> impl PartialEq {
     (&claims.exports, &claims.signing_keys, token.is_strict)
 }
 
+/// A placeholder that keeps the ID of an account that is removed or not built yet.
 fn former(key: &str) -> Account {
     Account {
         name: key.to_owned(),

@@ -1,6 +1,6 @@
 //! Operator mode: tracks which accounts are in memory, and which are being fetched.
 //!
-//! *Control path.* Sans-IO: the supervisor performs the fetches from
+//! *Control path.* Sans-IO: the supervisor (the main thread) performs the fetches from
 //! [`AccountLoader::take_fetches`], and applies each result of [`AccountLoader::take_changes`] to
 //! the shards in order. Times are seconds since the Unix epoch.
 //!
@@ -19,7 +19,7 @@
 //! |---|---|
 //! | `loaded` | the accounts in memory, and which of them a new JWT changes |
 //! | `account` | builds one account from its JWT |
-//! | `promised` | the total storage reserved by the JWTs of all loaded accounts |
+//! | `reserved_storage` | the total storage reserved by the JWTs of all loaded accounts |
 
 mod account;
 mod loaded;
@@ -58,7 +58,8 @@ pub struct AccountLoader<W> {
     /// Loads in progress, keyed by the requested account.
     loads: BTreeMap<String, Load<W>>,
     waiter_count: usize,
-    /// Fetches in flight, each with its ticket and the loads that wait for it.
+    /// Fetches in flight, by account key. Each has a ticket (a number that identifies the fetch),
+    /// and the keys of the loads that wait for it.
     fetching: BTreeMap<String, (u64, Vec<String>)>,
     fetches: Vec<Fetch>,
     tickets: u64,
@@ -76,7 +77,8 @@ pub struct AccountLoader<W> {
     ready: Vec<(W, Outcome)>,
     /// Changes that are deferred until all shards have the new accounts from the previous changes.
     held_back: Changes<W>,
-    /// The omissions of each account that have not been logged yet.
+    /// Each account's omissions (invalid parts of its JWT that are ignored) that have not been
+    /// logged yet.
     unreported: BTreeMap<String, Vec<String>>,
     log: Vec<Record>,
 }
@@ -279,6 +281,8 @@ impl<W> AccountLoader<W> {
                 self.unreported
                     .insert(account.name.clone(), account.omissions.clone());
             }
+            // Clients may log in to a new account only after all shards have it, so defer its login
+            // rules.
             match before.token {
                 Some(_) => changes.logins.push(id),
                 None => self.held_back.logins.push(id),
@@ -360,6 +364,7 @@ impl<W> AccountLoader<W> {
             }
             match (self.arrived.get(&key), self.loaded.token(&key)) {
                 (Some(token), _) => keys.extend(exporters(token)),
+                // An exporter that is already in memory needs no fetch.
                 (None, Some(_)) if key != wanted => {}
                 (None, Some(token))
                     if !token.claims.base.has_expired(self.now) && !token.is_stand_in() =>

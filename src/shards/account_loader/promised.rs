@@ -19,8 +19,8 @@ impl ReservedStorage {
     /// Updates the totals for a change in an account's limits.
     ///
     /// # Errors
-    /// If the server lacks the capacity. The message has the numbers, and the limits `before` stay
-    /// in effect.
+    /// If the server lacks the capacity. The message states the sizes, and the `old` limits stay in
+    /// effect.
     pub(super) fn change(
         &mut self,
         before: Option<JetstreamLimits>,
@@ -33,6 +33,7 @@ impl ReservedStorage {
         let has = server.map_or([u64::MAX; 2], |has| {
             [has.reservable_memory(), has.file_store()]
         });
+        // The numbers are JetStream's error codes for insufficient memory and storage.
         for (kind, (what, code)) in [("memory", 10028), ("storage", 10047)].iter().enumerate() {
             if server.is_some() && now[kind] > before[kind] && sums[kind] > u128::from(has[kind]) {
                 return Err(format!(

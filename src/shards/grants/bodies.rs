@@ -2,7 +2,7 @@
 //!
 //! Invariant: the stream's server interprets the request exactly as the authorization check did.
 //! nats-server folds the case of field names by Unicode rules and merges repeated fields, so bodies
-//! that depend on either are rejected.
+//! with non-ASCII or repeated field names are rejected.
 
 use super::{Judged, Stop};
 use serde::de::{
@@ -32,7 +32,7 @@ pub(super) fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
     }
 }
 
-/// Replaces one field in a body that [`read`] has accepted.
+/// Replaces one field in a body that `parse_body` has accepted.
 pub(super) fn with_field(body: &[u8], name: &str, value: Value) -> Vec<u8> {
     let mut fields: Map<String, Value> = serde_json::from_slice(body).unwrap_or_default();
     fields.retain(|own, _| !own.eq_ignore_ascii_case(name));

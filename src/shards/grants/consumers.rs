@@ -49,8 +49,8 @@ impl<'a> Judge<'a> {
         )
     }
 
-    /// Checks that the user may consume from a consumer. Returns the topic that the decision
-    /// depends on.
+    /// Checks that the user may consume from a consumer. Returns the lookup target that the
+    /// decision depends on.
     pub(super) fn check_use(&self, stream: &str, name: &str) -> Judged<Topic> {
         let topic = Topic::Consumer(stream.to_owned(), name.to_owned());
         let recent = (self.recent).and_then(|(all, account, now)| all.get(account, &topic, now));
@@ -59,6 +59,7 @@ impl<'a> Judge<'a> {
             _ => self.consumer(stream, name)?.ok_or(NO_CONSUMER)?,
         };
         self.check_open(stream, name, consumer)?;
+        // An ack removes a message from a work queue, so the read right is not enough there.
         let only_reads = !covers(self.grants, stream, &[Consume, Manage], consumer);
         if consumer.has_acks && only_reads && self.is_work_queue(stream)? {
             return Err(self.lacks(&[Consume], stream));
@@ -153,6 +154,7 @@ impl<'a> Judge<'a> {
         let mut inbox = user_inbox(self.grants).qualified(config.deliver_subject.as_bytes());
         if !name.is_empty() {
             let old = self.consumer(stream, &name)?;
+            // Keep the deliver subject unchanged if the existing consumer already has it.
             inbox.take_if(|_| old.is_some_and(|it| it.deliver_subject == config.deliver_subject));
             match old {
                 None if request.action == Action::Update => {
@@ -222,8 +224,9 @@ impl<'a> Judge<'a> {
         })
     }
 
-    /// Used when the stream's server cannot see this user lose its grant. The user could then keep
-    /// reading the stream through the dead letters, so they must go to a subject that the user
+    /// Checks that the user cannot read the consumer's dead letters. This applies when the stream's
+    /// server would not notice that the user has lost its grant. The user could then keep reading
+    /// the stream through the dead letters, so the dead letters must go to a subject that the user
     /// cannot read.
     fn check_unwatched_dead_letters(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
         let Some(to) = raw_dead_letter_subject(&config.metadata) else {
@@ -241,7 +244,8 @@ impl<'a> Judge<'a> {
         Ok(())
     }
 
-    /// Another domain may run nats-server, which stores a delivery under its original subject.
+    /// Checks a delivery subject that a stream may store. Another domain may run nats-server, which
+    /// stores a delivery under its original subject.
     pub(super) fn check_deliveries_to(&self, subject: &[u8]) -> Judged<()> {
         if !subject.starts_with(INBOX)
             && !self.has_local_jetstream()

@@ -111,11 +111,13 @@ impl Judge<'_> {
         }
     }
 
-    /// The equivalent form of a subject without a default domain: a request with the domain added,
-    /// or an ack with it removed. `publish.deny` may list either form.
+    /// The other form of `subject`, from which the default domain has already been stripped. A
+    /// request gets the domain added. An ack gets its domain and account hash removed.
+    /// `publish.deny` may list either form.
     pub(super) fn equivalent_subject(&self, subject: &[u8]) -> Option<Vec<u8>> {
         if let Some(address) = address_in(subject) {
             address.account_hash?;
+            // Drop the third and fourth tokens: the domain and the account hash.
             let parts: Vec<&[u8]> = subject.splitn(5, |byte| *byte == b'.').collect();
             return Some([parts[0], parts[1], parts[4]].join(&b'.'));
         }

@@ -14,8 +14,8 @@ use trunkline_routing::account::{Account, Accounts};
 use trunkline_routing::auth::grants::{is_whole, stream_of_put};
 use trunkline_routing::auth::{self, AckPrefix, Explanation, Identity, Operation, Topic};
 
-/// Explains an operation of any user in its `account`. Permissions apply to the subject after the
-/// account's mappings.
+/// Explains an operation of a user in `account`, whether or not the user has grants. Permissions
+/// apply to the subject after the account's mappings.
 pub fn explain(
     identity: &Identity,
     account: &Account,
@@ -35,6 +35,7 @@ pub fn explain(
                 .push(format!("a mapping changes the subject to {subject:?}"));
             one
         });
+    // `false` sorts first, so a denial of any mapped subject wins.
     mapped
         .min_by_key(|it| it.allowed)
         .unwrap_or_else(|| of(operation))
@@ -80,6 +81,7 @@ fn explain_mapped(
             .map(drop),
     };
     let grant = grant_for(&judge, subject, call.as_ref());
+    // `place` is the location in the configuration of the rule that decided.
     let is_listed = explanation.allowed && explanation.place.is_some();
     match &verdict {
         Ok(()) if is_listed => return explanation,

@@ -1,7 +1,7 @@
-//! Stream and consumer metadata (*facts*) fetched from JetStream, and each shard's cache of it.
-//! *Control path.*
+//! Stream and consumer metadata fetched from JetStream, and each shard's cache of it. *Control
+//! path.*
 //!
-//! A cached fact that is in use is refreshed in the background. Publishes, pulls and acks therefore
+//! A cache entry that is in use is refreshed in the background. Publishes, pulls and acks therefore
 //! only wait for JetStream after an idle period, and an election does not block them.
 
 use serde_json::Value;
@@ -15,7 +15,7 @@ use trunkline_routing::auth::{Finding, Inquiry, InspectedConsumer, InspectedStre
 
 const RENEWED_AFTER: Duration = Duration::from_secs(5);
 const VALID_FOR: Duration = Duration::from_secs(30);
-/// Maximum number of cached facts per shard, and maximum size of each fact's subjects.
+/// Maximum number of cache entries per shard, and maximum total size of each entry's subjects.
 const FACTS_MAX: usize = 8192;
 const TEXT_BYTES_MAX: usize = 2048;
 
@@ -46,6 +46,7 @@ impl AssetInfoCache {
         account: AccountId,
         now: Now,
     ) -> impl Iterator<Item = &InspectedStream> {
+        // Keys sort by variant, so this range holds exactly the account's `Stream` entries.
         let [first, end] =
             [Topic::Stream, Topic::StreamOf].map(|topic| (account, topic(String::new())));
         self.0
@@ -56,8 +57,8 @@ impl AssetInfoCache {
             })
     }
 
-    /// Returns whether the caller must start a refresh of a fact that it relies on, and records
-    /// that it will.
+    /// Returns `true` if an entry is due for a refresh. The caller must then start one, because no
+    /// other caller will until the next interval.
     pub fn take_renewal(&mut self, account: AccountId, topic: &Topic, now: Now) -> bool {
         let fact = self.0.get_mut(&(account, topic.clone()));
         let due = fact.filter(|fact| now.since(fact.asked_at) >= RENEWED_AFTER);
@@ -104,7 +105,7 @@ pub(super) fn failure(error: ApiError) -> Finding {
     Finding::Failed(error.code, error.err_code, error.description.into_owned())
 }
 
-/// Parses a JetStream response. An error response becomes the corresponding finding.
+/// Parses a JetStream response. An error response becomes the corresponding lookup result.
 pub(super) fn answer_in(bytes: &[u8]) -> Result<Value, Finding> {
     let mut answer: Value = serde_json::from_slice(bytes).map_err(|_| Finding::Unknown)?;
     match answer.get_mut("error").map(Value::take) {
@@ -123,7 +124,7 @@ fn texts(list: &Value) -> impl Iterator<Item = String> {
     texts.map(str::to_owned)
 }
 
-/// Extracts the facts from a `STREAM.INFO` or `CONSUMER.INFO` response.
+/// Extracts the metadata from a `STREAM.INFO` or `CONSUMER.INFO` response.
 pub fn finding_in(topic: &Topic, bytes: &[u8]) -> Finding {
     let info = match answer_in(bytes) {
         Ok(info) if info["config"].is_object() => info,

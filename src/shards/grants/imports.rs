@@ -1,7 +1,8 @@
 //! Detects whether a subject leads to another account's JetStream, through a service import or a
 //! chain of imports and mappings. *Control path.*
 //!
-//! Invariant: if there are too many imports to follow, the subject is assumed to lead there.
+//! Invariant: if there are too many imports to follow, the subject is assumed to lead to another
+//! account's JetStream.
 
 use super::Judge;
 use trunkline_base::ids::AccountId;
@@ -36,7 +37,7 @@ impl Judge<'_> {
         self.reaches(pattern, crossings_of_pattern, |there| !is_ordinary(there))
     }
 
-    /// Follows the imports from the user's account, visiting each crossing once. Returns whether it
+    /// Follows the imports from the user's account, visiting each hop once. Returns whether it
     /// reaches a subject for which `is_closed` holds.
     fn reaches(
         &self,
@@ -80,7 +81,7 @@ pub(super) fn mapped_subjects(account: &Account, subject: &[u8]) -> Vec<Box<[u8]
     let Some(mapping) = account.mappings.find(subject) else {
         return Vec::new();
     };
-    // Weights are in percent.
+    // Weights are in percent, so 100 draws reach every destination of a weighted mapping.
     let draws = 0..if mapping.is_random() { 100 } else { 1 };
     let mapped = |draw| match mapping.map(subject, &mut |below| draw % below.max(1)) {
         Mapped::To(subject) => Some(subject.into()),
@@ -115,7 +116,8 @@ fn crossings_of_subject(account: &Account, subject: &[u8]) -> Vec<Crossing> {
     all
 }
 
-/// Each crossing has its import's whole pattern, which may be broader than what `pattern` leads to.
+/// The imports that `pattern` overlaps. Each hop has its import's whole pattern, which may be
+/// broader than what `pattern` leads to.
 fn crossings_of_pattern(account: &Account, pattern: &[u8]) -> Vec<Crossing> {
     let imports = account.services.iter();
     imports

@@ -1,5 +1,5 @@
 //! Filters a list of streams or consumers down to those that a user may use. *Control path*, and
-//! off the shards, since it reads every page of the full list.
+//! not run on a shard, since it reads every page of the full list.
 
 use super::consumers::is_visible;
 use super::facts::{answer_in, consumer_in, failure};
@@ -79,6 +79,7 @@ impl<'a> Listing<'a> {
         let [offset, limit, total] =
             ["offset", "limit", "total"].map(|it| answer[it].as_u64().unwrap_or(0));
         let next = offset.saturating_add(limit);
+        // Stop after the last page, or if the offset does not advance.
         self.next = (Some(next) > self.next && next < total).then_some(next);
         let mut list = |key: &str| match answer[key].take() {
             Value::Array(entries) => entries,

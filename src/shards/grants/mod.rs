@@ -13,17 +13,17 @@
 //! | `domains` | which JetStream the grants apply to, and equivalent forms of its subjects |
 //! | `imports` | subjects that lead to another account's JetStream |
 //! | `passes` | a connection's cache of authorized subjects. *Hot path.* |
-//! | `facts` | stream and consumer metadata from JetStream, and each shard's cache of it |
+//! | `asset_info` | stream and consumer metadata from JetStream, and each shard's cache of it |
 //! | `listing` | lists filtered to what the user may use |
-//! | `refusals` | the errors that clients receive |
+//! | `rejections` | the errors that clients receive |
 //! | `explanation` | `trunkline explain` for such users |
 //!
 //! Invariants
 //! - A JetStream subject that is not in the table is rejected.
 //! - If JetStream has not answered a lookup, the message is not allowed, and the asset is not
 //!   assumed to be absent.
-//! - Cached facts never reject a message, and never let it change anything but a consumer's
-//!   progress. Both require facts fetched for that message.
+//! - Cached metadata never causes a rejection, and never lets a message change anything but a
+//!   consumer's progress. Both require metadata fetched for that message.
 
 mod bodies;
 mod consumers;
@@ -80,8 +80,9 @@ pub struct Attempt<'a> {
 pub enum GrantDecision {
     /// Forward the message unchanged.
     Route,
-    /// Forward it, and allow further messages with matching subjects. The decision depends on the
-    /// facts about the topic.
+    /// Forward the message, and cache a pass: an entry that lets further messages with matching
+    /// subjects skip this check. The decision depends on the metadata of the lookup target, if
+    /// there is one.
     Pass(Pass, Option<Topic>),
     /// Forward the message with this body.
     Rewrite(Vec<u8>),
@@ -117,7 +118,7 @@ pub struct Judge<'a> {
 }
 
 impl<'a> Judge<'a> {
-    /// Creates a judge with no facts about streams. Returns `None` for a user without grants.
+    /// Creates an authorizer with no stream metadata. Returns `None` for a user without grants.
     pub fn new(
         permissions: &'a Permissions,
         account: &'a Account,
@@ -146,6 +147,7 @@ impl<'a> Judge<'a> {
             ..*self
         };
         match self.decide(attempt) {
+            // The cached metadata may be stale, so decide again without it.
             Err(Stop::Refuse(_)) if self.recent.is_some() => up_to_date.decide(attempt),
             decided => decided,
         }
@@ -171,6 +173,8 @@ impl<'a> Judge<'a> {
             }
         };
         let denied = &self.permissions.written().publish.deny;
+        // A wildcard pass could then admit subjects that need their own check, so cache only this
+        // exact subject.
         let may_reach_more = || {
             subject != attempt.subject
                 || !denied.is_empty() && self.equivalent_subject(subject).is_some()
@@ -197,7 +201,8 @@ impl<'a> Judge<'a> {
         {
             return Err(refuse("publish.deny has this subject"));
         }
-        // Such an ack gets its own account's hash, so it cannot leave the account.
+        // With local JetStream, an ack is rewritten to carry its own account's hash, so it cannot
+        // leave the account.
         let stays = domains::address_in(subject).is_some() && self.has_local_jetstream();
         if !stays && self.is_imported_jetstream(subject) {
             Err(refuse(
@@ -212,8 +217,8 @@ impl<'a> Judge<'a> {
         Scope::of(self.grants, stream, rights)
     }
 
-    /// Returns the lookup result for `topic`, or requests the lookup. `None` if the stream or
-    /// consumer does not exist.
+    /// Returns the lookup result for `lookup_target`, or requests the lookup. `None` if the stream
+    /// or consumer does not exist.
     fn ask(&self, topic: Topic) -> Judged<Option<&'a Finding>> {
         let asked = self.asked.iter().find(|(own, _)| *own == topic);
         match asked.map(|(_, finding)| finding) {

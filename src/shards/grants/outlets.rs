@@ -21,7 +21,7 @@ use trunkline_routing::auth::grants::{INBOX, is_ordinary};
 pub enum Outlet {
     /// One of the user's inboxes, or a subject in `publish.allow`.
     Reply,
-    /// A subject in `publish.allow`, or covered by a write grant.
+    /// A subject that a stream may store: one in `publish.allow`, or covered by a write grant.
     Stored,
     /// A pattern within `publish.allow`.
     Pattern,

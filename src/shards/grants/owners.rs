@@ -45,6 +45,7 @@ impl Owners for ConfiguredOwners {
             return Ok(());
         };
         let name = &stream.name;
+        // The owner no longer has grants, so its plain publish permissions decide.
         let Some(judge) = Judge::new(permissions, account, &self.accounts, &self.options) else {
             let request = format!("$JS.API.CONSUMER.CREATE.{name}.{}", consumer.name);
             return if permissions.may_publish(request.as_bytes()) {
@@ -68,7 +69,8 @@ impl Owners for ConfiguredOwners {
         };
         match judged {
             Err(Stop::Refuse(error)) => Err(error),
-            // The facts were looked up when the consumer was created.
+            // A check that needs a lookup passes, because that metadata was checked when the
+            // consumer was created.
             Ok(()) | Err(Stop::Ask(_)) => Ok(()),
         }
     }

@@ -1,8 +1,9 @@
 //! A connection's cache of subjects (*passes*) that it may publish to without a new authorization
 //! check. *Hot path* for users with grants.
 //!
-//! Invariant: no pass is older than a second when input is handled, so the connection keeps up with
-//! changes to its shard's facts about streams and consumers.
+//! A pass is a subject or pattern that a check has already allowed. Invariant: no pass is older
+//! than a second when input is handled, so the connection keeps up with changes to its shard's
+//! cached metadata about streams and consumers.
 
 use std::time::Duration;
 use trunkline_base::bytes::{behind, count_dots, same};
@@ -60,8 +61,8 @@ impl Pass {
         }
     }
 
-    /// Whether the pass may admit a subject that matches `patterns`, other than the one it was
-    /// issued for.
+    /// Whether the pass may admit a subject that matches `patterns`, apart from the exact subject
+    /// for which the pass was issued.
     pub(super) fn overlaps_any(&self, patterns: &[String]) -> bool {
         let own = || match self {
             Pass::Exactly(_) => None,

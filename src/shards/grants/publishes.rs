@@ -10,7 +10,8 @@ use trunkline_routing::auth::grants::{
 };
 use trunkline_routing::auth::{Finding, InspectedStream, Topic};
 
-/// Maximum number of `publish.allow` entries that are searched for the pattern of a pass.
+/// Maximum number of `publish.allow` entries that are searched for a pattern to cache as a pass (an
+/// entry that lets later publishes skip this check).
 const ENTRIES_SEARCHED: usize = 64;
 
 /// Whether the reply subject and headers are harmless with any subject, and so need no check.
@@ -83,7 +84,7 @@ impl Judge<'_> {
     }
 
     /// Whether this is a `$SYS` request that no explicit `$SYS` entry allows. Connection lists
-    /// reveal inboxes, so a bare wildcard does not open `$SYS`.
+    /// reveal inboxes, so a bare wildcard does not grant access to `$SYS`.
     fn shows_inboxes(&self, subject: &[u8]) -> bool {
         let names_it =
             |entry: &String| entry.starts_with("$SYS.") && covers(entry.as_bytes(), subject);

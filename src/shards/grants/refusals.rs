@@ -38,7 +38,7 @@ impl Refusal {
             }
             Some(call) if call.is_of_asset() => answer.headers = NO_RESPONDERS.to_vec(),
             Some(call) => answer.body = refusal(&call, error),
-            // Clients treat any other response to an ack as its confirmation.
+            // Clients treat any other response to an ack as confirmation of the ack.
             None if subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"$JS.FC.") => {
                 answer.headers = NO_RESPONDERS.to_vec();
                 answer.needs_error_line = is_forbidden;
@@ -47,7 +47,8 @@ impl Refusal {
                 let lines =
                     format!("Nats-Service-Error: {text}\r\nNats-Service-Error-Code: {code}");
                 answer.headers = format!("NATS/1.0\r\n{lines}\r\n\r\n").into_bytes();
-                // The HTTP gateway recognizes a stream's rejection by this prefix.
+                // The HTTP gateway recognizes a stream's rejection by its `{"error":` prefix. So
+                // write that field first, and splice the other fields in before the closing brace.
                 let error = json::write(&json!({"error": error}));
                 answer.body = [&error[..error.len() - 1], br#","stream":"","seq":0}"#].concat();
                 answer.needs_error_line = is_forbidden;

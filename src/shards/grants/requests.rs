@@ -1,7 +1,7 @@
 //! The rights that each request of the JetStream API needs. *Control path.*
 //!
-//! The admission table has the right that a request needs on its stream. The exhaustive match here
-//! adds the checks that depend on its body.
+//! Each request's entry in the API table (`Call::rule`) has the right that a request needs on its
+//! stream. The exhaustive match here adds the checks that depend on its body.
 
 use super::{GrantDecision, Judge, Judged, Pass, refuse};
 use trunkline_configuration::model::AssetKind;

@@ -1,4 +1,5 @@
-//! Authorizes requests about a stream and its messages. *Control path.*
+//! Authorizes requests about a stream and its messages. *Control path.* A *narrowed* grant covers
+//! only some subjects of its stream. An *origin* is a stream that a mirror or source copies from.
 
 use super::bodies::{options, read, with_field};
 use super::imports::pattern_of;
@@ -48,7 +49,7 @@ impl<'a> Judge<'a> {
     }
 
     /// The scope of a right. In an object store, a writer also has the right on these `parts` of
-    /// the subject space.
+    /// the subject space: `M` for metadata and `C` for chunks.
     fn with_objects(&self, stream: &str, right: Right, parts: &[&str]) -> Scope {
         let mut scope = self.scope(stream, &[right]);
         if let (AssetKind::ObjectStore, name) = AssetKind::of(stream)
@@ -76,8 +77,8 @@ impl<'a> Judge<'a> {
         ))
     }
 
-    /// Authorizes a get. With a narrowed grant, it must select its subjects in exactly one way,
-    /// which no server ignores.
+    /// Authorizes a get. With a narrowed grant, the request must set exactly one of the fields that
+    /// select subjects, and that field must be one that no server ignores.
     pub(super) fn get(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> Judged {
         let scope = self.readable(call.stream);
         if scope.is_whole {
@@ -110,7 +111,8 @@ impl<'a> Judge<'a> {
     }
 
     /// Checks that the user manages the whole stream. A narrowed grant suffices if the stream has
-    /// no subjects outside of it, or only those that this user added as its owner.
+    /// no subjects outside of it, and if any mirror, source or transform was added by this user as
+    /// the stream's owner.
     pub(super) fn check_manages_all(&self, stream: &str) -> Judged<()> {
         let scope = self.scope(stream, &[Manage]);
         let is_within = |it: &InspectedStream| {
@@ -279,7 +281,7 @@ impl<'a> Judge<'a> {
             name,
         )?;
         // Copying a message removes it from a work queue. An origin that is created later may be a
-        // work queue, and only checks this itself if it knows the user.
+        // work queue, and then makes this check itself, but only if its server knows the user.
         let is_checked_later = self.is_configured
             && self.has_local_jetstream()
             && !self.scope(name, &[Manage]).is_whole;

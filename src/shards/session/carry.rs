@@ -1,5 +1,5 @@
-//! Buffers the input that a session cannot handle yet: a partial operation, or everything received
-//! during a pause. *Hot path: [`ingest`].*
+//! The *carry* buffer, which holds the input that a session cannot handle yet: a partial operation,
+//! or everything received during a pause. *Hot path: [`ingest`].*
 //!
 //! Invariants
 //! - An open session buffers at most one partial operation.
@@ -32,7 +32,7 @@ pub(super) trait Ingest {
     fn is_open(&self) -> bool;
 
     /// Handles the complete operations at the start of `bytes`, and returns the number of bytes
-    /// consumed. `whole` is `bytes` as a shared buffer, if there is one.
+    /// consumed. `shared` is `bytes` as a shared buffer, if there is one.
     fn handle_all(
         &mut self,
         bytes: &[u8],
@@ -157,7 +157,8 @@ impl Carry {
 
     /// Buffers bytes that arrive while the session is not open.
     pub(super) fn keep_all(&mut self, bytes: &[u8]) {
-        // Thousands of publishers may be held at once, and growing by doubling would waste a third.
+        // Thousands of publishers may be throttled at once, and growing by doubling would waste a
+        // third of the memory.
         if self.bytes.len() < CARRY_RESERVE_BYTES_MAX && bytes.len() > CARRY_KEPT {
             self.bytes.reserve_exact(bytes.len());
         }
@@ -168,6 +169,7 @@ impl Carry {
     /// operation may now be complete.
     fn add<'b>(&mut self, bytes: &'b [u8]) -> (&'b [u8], bool) {
         let missing = self.wanted.saturating_sub(self.bytes.len());
+        // If the operation's length is not known yet, take bytes up to the next line feed.
         let take = if missing > 1 {
             missing.min(bytes.len())
         } else {
@@ -208,7 +210,8 @@ impl Carry {
         }
     }
 
-    /// Restores the buffer of an operation of which `taken` bytes were handled.
+    /// Puts `carried` back as the buffer after `consumed` of its bytes were handled. Keeps any
+    /// unhandled rest, or else a small allocation for reuse.
     #[inline(always)]
     fn take_back(&mut self, carried: Vec<u8>, taken: usize, is_open: bool) {
         if taken < carried.len() {

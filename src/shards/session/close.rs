@@ -45,7 +45,7 @@ pub enum CloseReason {
     /// The account no longer has the key that signed the user JWT. nats-server sends the client no
     /// error.
     SignerGone,
-    /// Another link to the same server has taken the slot.
+    /// Another link to the same server has taken this link's place in the pool.
     DuplicateRoute,
     /// A reload has removed the route.
     RouteRemoved,
@@ -125,7 +125,7 @@ impl CloseReason {
         )
     }
 
-    /// Whether the other end has stopped answering or reading.
+    /// Whether the other end has stopped responding or reading.
     pub fn is_silence(self) -> bool {
         self == CloseReason::StaleConnection || self.is_slowness()
     }
@@ -147,6 +147,8 @@ impl CloseReason {
 impl CloseReason {
     /// The WebSocket close status (nats-server's `wsEnqueueCloseMessage`).
     pub fn websocket_status(self) -> u16 {
+        // RFC 6455 §7.4.1: 1000 normal, 1001 going away, 1002 protocol error, 1008 policy
+        // violation, 1009 too big, 1011 internal error, 1015 TLS failure.
         match self {
             CloseReason::ClientClosed | CloseReason::Reconfigured => 1000,
             CloseReason::AuthenticationTimeout

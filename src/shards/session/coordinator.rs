@@ -1,8 +1,8 @@
 //! Runs a server's JetStream cluster coordinator as a session of the system account. *Control
 //! path.*
 //!
-//! Like an account's JetStream, it has a port instead of a socket, and is not a client. It lives on
-//! the first shard.
+//! Like an account's JetStream, it has a port (an in-memory queue with subscriptions) instead of a
+//! socket, and is not a client. It lives on the first shard.
 
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
@@ -86,7 +86,7 @@ impl Network for Surroundings<'_, '_> {
     fn account(&mut self, name: &str) -> Option<AccountId> {
         let accounts = &self.context.settings.accounts;
         let id = accounts.named(name.as_bytes());
-        // Request the account even if it is already loaded, so that it stays.
+        // Request the account even if it is already loaded, so that it stays loaded.
         self.context.requests.wanted_accounts.push(name.to_owned());
         id.filter(|id| {
             accounts
@@ -115,6 +115,7 @@ impl ClusterCoordinator {
         coordinator: Coordinator,
         context: &mut Context<'_>,
     ) -> ClusterCoordinator {
+        // A session that is marked as behind is resumed by the shard, which makes it run.
         let mut intake = Intake::default();
         intake.fall_behind();
         let mut port = Port::open(id, account, context);
@@ -140,7 +141,8 @@ impl ClusterCoordinator {
     }
 
     fn work(&mut self, context: &mut Context<'_>) {
-        // Without its subscriptions and heartbeats, other servers consider this one down.
+        // A reload has disabled JetStream. Suspending ends the subscriptions and heartbeats, so
+        // other servers consider this one down.
         if context.settings.options.jetstream.is_none() {
             return self.port.rest(context);
         }

@@ -16,7 +16,7 @@ use trunkline_routing::interest::Memo;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::router::{Outboxes, Traffic};
 
-/// A lazy view of a client.
+/// A view that borrows a client's state, and computes each value on demand.
 #[derive(Clone, Copy, Debug)]
 pub struct Description<'a> {
     pub(super) user: &'a ConnectedUser,
@@ -102,7 +102,7 @@ impl<'a> Description<'a> {
             .map_or(self.user.member.published, Route::received)
     }
 
-    /// How often a consumer of the client's messages has paused it.
+    /// How often the client was paused because a receiver of its messages was slow.
     pub fn pauses(self) -> u64 {
         self.intake.pauses()
     }

@@ -175,6 +175,7 @@ impl Endpoint {
     /// Sends an error without counting it as a failure, which is left to the caller.
     pub(super) fn write_error(&self, error: &ErrorReply<'_>, context: &mut Context<'_>) {
         context.router.charge(price::ERROR);
+        // MQTT has no `-ERR`.
         if self.kind.is_mqtt() {
             return;
         }

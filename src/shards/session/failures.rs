@@ -103,17 +103,18 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
         // An operator requested these.
         C::Kicked => ("kicked", true),
         C::Reconfigured | C::RouteRemoved => ("reconfigured", true),
-        // A failed handshake reports its own failure, so this one is a withdrawn certificate.
+        // A failed handshake reports its own failure, so this reason means that a certificate was
+        // revoked or unpinned later.
         C::TlsHandshakeFailure => ("certificate_withdrawn", false),
-        // Slow clients have their own alerts.
+        // Expected for a client, because slow clients have their own alerts.
         C::SlowConsumerPendingBytes | C::SlowConsumerWriteDeadline => ("slow_consumer", !is_link),
-        // Phones and laptops routinely vanish.
+        // Expected for a client: phones and laptops routinely vanish.
         C::StaleConnection => ("stale_connection", !is_link),
         // `of_mqtt_fault` counts it, with its cause.
         C::ProtocolViolation if peer.kind.is_mqtt() => return None,
-        // Probes and port scanners use other protocols.
+        // Expected before login: probes and port scanners use other protocols.
         C::ParseError | C::ProtocolViolation => ("protocol_violation", is_stranger),
-        // A client with a short-lived JWT fetches a new one.
+        // Expected after login: a client with a short-lived JWT fetches a new one.
         C::UserExpired => ("user_expired", !is_stranger),
         C::AccountExpired => ("account_expired", false),
         C::AuthenticationTimeout => (LOGIN_LATE, false),

@@ -1,4 +1,5 @@
-//! Tracks whether a session handles its peer's input, and if not, what it is waiting for.
+//! The *intake* tracks whether a session handles its peer's input, and if not, what it is waiting
+//! for.
 //!
 //! A session that is not open buffers any further input, and handles it when it is resumed
 //! ([`Role::resume`]).
@@ -7,8 +8,8 @@
 //! Open           ──fall_behind────► Behind
 //! Open, Behind   ──pause──────────► Paused
 //! Behind, Paused ──resume─────────► Open
-//! any state      ──begin_check────► Checking  ──end_check──► Behind
-//! any state      ──begin_inquiry──► Inquiring ──end_check──► Behind
+//! any state      ──start_check────► Checking  ──end_check──► Behind
+//! any state      ──start_lookup───► AwaitingLookup ──end_check──► Behind
 //! ```
 //!
 //! [`Role::resume`]: super::role::Role::resume
@@ -23,7 +24,7 @@ pub struct Intake {
     is_queued: bool,
     /// Set if the peer hung up while the session was not open. Its earlier input is still handled.
     hung_up: Option<CloseReason>,
-    /// Whether a stream requested the current pause.
+    /// Whether a stream requested the current pause, rather than a slow subscriber.
     is_held: bool,
     pauses: u64,
 }
@@ -32,9 +33,10 @@ pub struct Intake {
 enum State {
     #[default]
     Open,
-    /// A consumer of the session's messages requested a pause.
+    /// A slow receiver of the session's messages requested a pause.
     Paused { until: Now },
-    /// The session has more work than the turn's budget allowed.
+    /// The session has more work than the shard's work budget allowed in this pass of its event
+    /// loop.
     Behind,
     /// The credentials are being checked.
     Checking,
@@ -58,7 +60,7 @@ impl Intake {
         self.state == State::Checking
     }
 
-    /// When the pause that a consumer requested ends.
+    /// When the current pause ends, if the session is paused.
     pub fn paused_until(&self) -> Option<Now> {
         match self.state {
             State::Paused { until } => Some(until),
@@ -66,7 +68,7 @@ impl Intake {
         }
     }
 
-    /// How often a consumer has paused the session.
+    /// How often the session has been paused.
     pub fn pauses(&self) -> u64 {
         self.pauses
     }
@@ -92,7 +94,7 @@ impl Intake {
         ends_earlier
     }
 
-    /// Turns the current pause into a hold, which consumers cannot end.
+    /// Turns the current pause into a stream's throttle, which other receivers cannot end.
     pub fn hold(&mut self) {
         self.is_held = self.paused_until().is_some();
     }
@@ -102,7 +104,7 @@ impl Intake {
         self.is_held
     }
 
-    /// Records that the budget ran out before the work did.
+    /// Records that the session has work left, so that the shard resumes it later.
     pub fn fall_behind(&mut self) {
         if self.is_open() {
             self.state = State::Behind;
@@ -114,12 +116,12 @@ impl Intake {
         self.state = State::Checking;
     }
 
-    /// Ends a check. The input received in the meantime is still buffered.
+    /// Ends a credentials check or a lookup. The input received in the meantime is still buffered.
     pub fn end_check(&mut self) {
         self.state = State::Behind;
     }
 
-    /// Closes the intake until JetStream has answered a lookup for the next message.
+    /// Closes the intake until JetStream has responded to a lookup for the next message.
     pub fn begin_inquiry(&mut self) {
         self.state = State::Inquiring;
     }

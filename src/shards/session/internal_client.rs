@@ -108,6 +108,7 @@ impl InternalClient {
                 .introduce_responder(context.router, account, subject, &describe);
         }
         let mut memo = Memo::default();
+        // `false` disables echo.
         let publisher = publisher(&self.endpoint, account, false, &mut memo, context.router);
         let shared = whole.map(|whole| whole.slice_ref(message.tail));
         context.services.publish_internal(
@@ -177,8 +178,8 @@ impl Role for InternalClient {
         self.member.subscriptions.ids().collect()
     }
 
-    /// No deadline, because the other end only runs when the core is otherwise idle. The outbox
-    /// size limit still applies.
+    /// No deadline, because the thread at the other end of the connection only runs when the core
+    /// is otherwise idle. The outbox size limit still applies.
     fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
         None
     }

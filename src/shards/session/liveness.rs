@@ -77,8 +77,8 @@ impl Liveness {
         // A `PONG` without a ping measures nothing.
         let was_asked = std::mem::take(&mut self.pings_unanswered) > 0;
         let pinged_at = self.pinged_at.filter(|_| was_asked)?;
-        // A `PONG` does not count as activity, so a client that only answers pings gets one in
-        // every interval (nats-server's `lastIn`).
+        // Reset the activity time, because a `PONG` does not count as activity. So a client that
+        // only answers pings gets one in every interval (nats-server's `lastIn`).
         self.heard_at = pinged_at;
         Some(round_trip(pinged_at, now))
     }
@@ -89,7 +89,7 @@ impl Liveness {
     }
 
     /// Decides what to do when a ping is due. `active_at` is when the client last published or
-    /// subscribed. At most `unanswered_max` pings may be outstanding.
+    /// subscribed. At most `max_pings_out` pings may be outstanding.
     pub(super) fn next_ping(
         &mut self,
         active_at: Now,

@@ -15,7 +15,8 @@ pub(super) struct Member {
     pub(super) rules: Rules,
     /// Whether the account counts the session among its connections.
     pub(super) is_counted: bool,
-    /// Whether the session counts as a leaf node instead.
+    /// Whether the session counts against the account's leaf node limit, instead of its connection
+    /// limit.
     pub(super) is_leaf: bool,
     pub(super) subscriptions: Subscriptions,
     /// The cached routing result for the last subject.
@@ -54,7 +55,7 @@ impl Member {
     }
 
     /// Moves the session to an account. Returns whether the account's connection limit allowed it.
-    /// Subscriptions do not move, so the session may only have any if it stays in the same account.
+    /// Subscriptions do not move, so a session that changes accounts must have none.
     pub(super) fn join(&mut self, account: AccountId, settings: &Settings) -> bool {
         assert!(
             self.subscriptions.is_empty() || account == self.rules.account,

@@ -35,7 +35,7 @@
 //! | `role` | the calls that a shard makes to a session of any role |
 //! | `settings` | the options, and everything compiled from them |
 //! | `status` | server state that is not configuration, such as lame duck mode |
-//! | `placement` | the shards of the coordinator and of each account's front |
+//! | `placement` | the shards of the coordinator and of each account's frontend |
 //! | `close` | why a connection is closed |
 //!
 //! | for monitoring, the log and events | |
@@ -45,7 +45,8 @@
 //! | `slow_consumer` | a client that did not keep up, and its backlog |
 //!
 //! Invariant: a session is one owned value. It refers to its shard's tables only by ID: its own
-//! [`ConnectionId`], those of its subscriptions, and a possibly stale memo into the routing cache.
+//! [`ConnectionId`], those of its subscriptions, and a possibly stale reference into the routing
+//! cache.
 
 mod carry;
 pub(crate) mod client;
@@ -111,8 +112,8 @@ pub enum Session {
     ReplicaLink(Box<ReplicaLink>),
 }
 
-/// A session that can migrate to another shard. Hosts cannot, because their streams use non-atomic
-/// reference counts.
+/// A session that can migrate to another shard. JetStream sessions cannot, because their streams
+/// use non-atomic reference counts.
 #[derive(Debug)]
 pub enum MovableSession {
     Client(Box<Client>),
@@ -131,7 +132,7 @@ impl Session {
         Session::Client(Box::new(Client::new(id, number, address, kind, context)))
     }
 
-    /// Creates a client without any stage between its socket and its session.
+    /// Creates a client without TLS or any other stage between its socket and its session.
     pub fn plain_client(
         id: ConnectionId,
         number: ClientNumber,
@@ -233,7 +234,7 @@ impl Session {
         }
     }
 
-    /// The streams of the account, if the session is their host.
+    /// The streams of the account, if this is a JetStream session.
     pub fn streams(&self) -> Option<&JetStreamAccount> {
         match self {
             Session::JetStream(jetstream) => Some(jetstream.streams()),

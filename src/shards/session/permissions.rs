@@ -2,10 +2,10 @@
 //! permissions.
 //!
 //! Invariants
-//! - A run of messages needs one check. A recently checked subject costs one lookup in a small
-//!   table.
-//! - Checking a response permission consumes it ([`Granted::admit_publish`]), one message at a
-//!   time.
+//! - Consecutive messages with the same subject need one check. A recently checked subject costs
+//!   one lookup in a small table.
+//! - Checking a response permission consumes it (`PermissionCache::admit_publish`), one message at
+//!   a time.
 //! - Both caches are bounded. When full, the subject cache is cleared, and the reply cache drops
 //!   its older generation. An evicted subject is checked again, and a response to an evicted
 //!   request is rejected.
@@ -35,7 +35,7 @@ pub(super) struct Granted {
     remembered: HashMap<Box<[u8]>, bool, Keyed>,
     remembered_bytes: usize,
     responses: Option<Responses>,
-    /// The cost of searches that has not been charged yet.
+    /// The cost of permission checks, in budget steps, that has not been charged yet.
     steps: usize,
     /// A subscription has overlapped a denied subject ([`Permissions::overlaps_hidden`]).
     pub(super) hides_shown: bool,
@@ -51,7 +51,8 @@ pub(super) struct GrantState {
     /// The first two tokens, with the trailing dot, of the last reply subject that was the client's
     /// own.
     own_inbox: Vec<u8>,
-    /// The route of the last authorized ack.
+    /// How acks must be rewritten to stay within the account's own JetStream, as of the last
+    /// authorized ack.
     pub(super) ack_route: AckRoute,
     /// The JetStream lookup results for the current message.
     pub(super) asked: Vec<(Topic, Finding)>,
@@ -123,7 +124,7 @@ impl Granted {
         &self.permissions
     }
 
-    /// `None` without grants.
+    /// Returns `None` for a client without grants.
     pub(super) fn parts(&mut self) -> Option<(&Permissions, &mut GrantState)> {
         Some((&self.permissions, self.grants.as_mut()?))
     }
@@ -200,6 +201,7 @@ impl Granted {
 
     #[inline(never)]
     fn look_up(&mut self, subject: &[u8]) -> bool {
+        // A very long subject is not cached.
         if subject.len() > REMEMBERED_SUBJECTS_BYTES_MAX / 16 {
             return self.search(subject);
         }

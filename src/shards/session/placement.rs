@@ -6,8 +6,9 @@ use trunkline_base::ids::ShardId;
 /// The shard of the coordinator.
 pub(crate) const COORDINATOR_SHARD: ShardId = ShardId(0);
 
-/// The shard of an account's front. All threads must find the same answer, so the hash has no
-/// secret. The default account has the first shard, where light load gathers.
+/// The shard of an account's JetStream frontend, which handles its API requests. All threads must
+/// compute the same result, so the hash has no secret. The XOR maps the default account `$G` to the
+/// first shard, where connections are concentrated under light load.
 pub fn front_shard_of(account: &str, shards: usize) -> ShardId {
     let hash = fnv_1a_64(account.as_bytes()) ^ fnv_1a_64(b"$G");
     let shard = (hash >> 32) % shards as u64;

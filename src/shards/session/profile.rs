@@ -15,7 +15,8 @@ use trunkline_routing::auth::{CertificateNames, Claim, Directory, Identity, Name
 
 #[derive(Debug, Default)]
 pub(super) struct Profile {
-    /// The profile represents a remote that this server dialled, and involved no login.
+    /// Whether the profile represents a leaf node remote that this server dialled, and which
+    /// therefore did not log in.
     pub(super) is_remote: bool,
     pub(super) options: Box<ConnectOptions>,
     /// The authenticated user. Valid once the client has been admitted.
@@ -51,6 +52,7 @@ impl Profile {
         if !self.options.nkey.is_empty() {
             return &self.options.nkey;
         }
+        // The boolean is `true` if there is no token.
         match (self.connect_user_field(), self.options.token.is_empty()) {
             ("", true) => "",
             ("", false) => "[REDACTED]",

@@ -42,6 +42,7 @@ pub struct ConnectionRecord {
     pub received: Traffic,
     /// Messages delivered to the client.
     pub sent: Traffic,
+    /// How often the client was paused.
     pub stalls: u64,
     /// Messages dropped by the client's slow consumer policy.
     pub dropped: u64,
@@ -74,7 +75,7 @@ impl ConnectionRecord {
     }
 }
 
-/// Whether a search for `text` matches a connection: it equals the connection's number, or is a
+/// Whether a search for `text` matches a connection: `text` equals the connection's number, or is a
 /// case-insensitive substring of one of its names or its address. `text` must be in lower case.
 pub fn mentions(text: &str, number: ClientNumber, names: &[&str], origin: &PeerAddress) -> bool {
     let is_in = |name: &str| name.to_ascii_lowercase().contains(text);
@@ -90,7 +91,8 @@ pub struct ClosedConnection {
     pub record: ConnectionRecord,
     pub stopped_at: Now,
     pub reason: CloseReason,
-    /// The subscriptions, up to the limit per connection. Empty if there was no capacity left.
+    /// The subscriptions, up to the limit per connection. Empty if the memory for closed
+    /// connections was used up.
     pub subscriptions: Vec<SubscriptionRecord>,
 }
 
@@ -111,7 +113,7 @@ pub struct SubscriptionRecord {
     pub limit: Option<u64>,
 }
 
-/// An upper bound on the JSON size of `texts`, where an escaped byte takes six.
+/// An upper bound on the JSON size of `texts`, where an escaped byte takes six bytes.
 pub(super) fn json_bytes(texts: &[&[u8]]) -> usize {
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\<>&".contains(byte);
     let all = texts.iter().copied().flatten();
@@ -124,7 +126,7 @@ impl SubscriptionRecord {
         json_bytes(&[&self.subject, &self.queue, &self.sid])
     }
 
-    /// The memory usage of a record whose strings have `texts` bytes.
+    /// The memory usage of a record whose strings have `text_bytes` bytes.
     pub fn bytes_with(texts: usize) -> usize {
         size_of::<SubscriptionRecord>() + texts
     }

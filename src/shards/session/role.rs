@@ -1,7 +1,7 @@
 //! The interface between a shard and a session of any role.
 //!
 //! Each role has its own file or folder in `session`, where it implements [`Role`]. Most methods do
-//! nothing by default.
+//! nothing by default. A *host* is a session that runs an account's streams.
 
 use super::client::mqtt::uplink::Uplinks;
 use super::close::CloseReason;
@@ -65,8 +65,8 @@ pub trait Role {
     /// Sends the first line, before any input is handled.
     fn greet(&mut self, _how: Greeting, _context: &mut Context<'_>) {}
 
-    /// Called when the stages below the session are ready. Input may arrive from now on, and timers
-    /// run.
+    /// Called when the stages below the session, such as TLS, have finished their handshakes. Input
+    /// may arrive from now on, and timers run.
     fn open(&mut self, _facts: HandshakeInfo, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
@@ -76,7 +76,8 @@ pub trait Role {
     /// input.
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason>;
 
-    /// Called when messages have arrived in the session's sink. Only socketless sessions have one.
+    /// Called when messages have arrived in the session's sink (its in-memory input queue). Only
+    /// socketless sessions have one.
     fn take_in(&mut self, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
@@ -140,7 +141,7 @@ pub trait Role {
         Ok(())
     }
 
-    /// Called when the context's settings have replaced those `before`, and before the session does
+    /// Called when the context's settings have replaced the old ones, and before the session does
     /// anything under the new ones.
     fn reload(&mut self, _before: &Settings, _context: &mut Context<'_>) -> Handled {
         Ok(())
@@ -234,7 +235,7 @@ impl Context<'_> {
 /// Requests from sessions to their shard, which processes them after the session returns.
 #[derive(Debug, Default)]
 pub struct Requests {
-    /// Checks that logins and grants need other threads to perform.
+    /// Checks for logins and grants, which other threads must perform.
     pub checks: Vec<(ConnectionId, Check)>,
     /// The cache of stream and consumer metadata for grants.
     pub recent_facts: AssetInfoCache,
@@ -268,7 +269,7 @@ pub struct Requests {
     pub uplinks: Uplinks,
     /// Other sessions to close.
     pub dismissed: Vec<(ConnectionId, CloseReason)>,
-    /// Sessions that have a new deadline, a new account, or more work than their turn allowed.
+    /// Sessions that have a new deadline, a new account, or more work than the work budget allowed.
     pub changed: Vec<ConnectionId>,
 }
 

@@ -1,5 +1,4 @@
-//! Identifies a session to move to another shard, and the reasons why it may be unable to. *Per
-//! move.*
+//! Types for moving a session to another shard: which session, and why a move may fail. *Per move.*
 
 use std::fmt;
 use trunkline_base::ids::ClientNumber;
@@ -30,10 +29,10 @@ pub enum Immovable {
     NotLoggedIn,
     TooManySubscriptions,
     LinkTooLarge,
-    /// The client's messages identify it by shard and slot. After a move, a message that is handed
-    /// on within a queue group would not recognize it, and could be echoed to it.
+    /// The client has turned echo off. Its messages identify it by shard and slot, which a move
+    /// changes. A message that is rerouted within a queue group could then be echoed to the client.
     WithoutEcho,
-    /// The client's window and its session store requests are bound to its shard.
+    /// An MQTT client's in-flight window and its session store requests are bound to its shard.
     Mqtt,
     /// The server is about to stop.
     Stopping,

@@ -50,7 +50,8 @@ pub struct Settings {
     pub outbox: OutboxLimits,
     pub routes: RouteSettings,
     gateways: RouteSettings,
-    /// For inbound leaf nodes, and for remotes that this server dialled.
+    /// Indexed by `is_dialled`: first for inbound leaf nodes, then for remotes that this server
+    /// dialled.
     leafs: [RouteSettings; 2],
     /// The storage capacity shared by the streams of all accounts. Preserved across reloads.
     pub capacity: Arc<Capacity>,
@@ -114,7 +115,7 @@ impl RouteSettings {
         }
     }
 
-    /// A hub may have very many leaf nodes, so it leaves the frequent pinging to them.
+    /// A hub may have very many leaf nodes, so only the dialling side pings frequently.
     fn of_leafs(options: &Options, is_dialled: bool) -> RouteSettings {
         let usual = RouteSettings::of_gateways(options);
         let Some(own) = &options.leafnodes else {
@@ -215,15 +216,15 @@ impl Settings {
         let renewed = |(kind, access)| (kind, Arc::new(self.directory(kind).renewed(&access, key)));
         let others: Vec<_> = options.other_accesses().map(renewed).collect();
         let changes = match options.trust() {
-            // These accounts come from the account loader.
+            // In operator mode, accounts come from the account loader.
             Some(_) => Vec::new(),
             None => self.accounts.changes(&options.accounts),
         };
         let accounts = self.accounts.with(&changes)?;
         let of_users = directory.accounts_changed_since(&self.directory);
         let concerned = match of_users {
-            // With other directories, users may have changed there too, so every session must check
-            // for itself.
+            // If listeners have their own user directories, users may have changed there too, so
+            // all sessions are affected.
             Some(mut changed)
                 if others.is_empty() && changes_accounts_only(&self.options, options) =>
             {
@@ -277,7 +278,8 @@ impl Settings {
         })
     }
 
-    /// Builds the settings that replace these after a topology change. They affect no session.
+    /// Builds the settings that replace these after a topology change. The change affects no
+    /// session.
     ///
     /// # Errors
     /// If an account is invalid.
@@ -298,6 +300,7 @@ impl Settings {
 
     /// The shortest write deadline of any kind of connection.
     pub fn write_deadline_min(&self) -> Duration {
+        // Both entries of `leafs` have the same write deadline.
         let links = [&self.routes, &self.gateways, &self.leafs[0]];
         links
             .iter()
@@ -322,10 +325,10 @@ impl Settings {
         other.map_or(&self.directory, |(_, other)| other)
     }
 
-    /// The users, for streams to check the owners of their consumers.
+    /// A view of the configured users, with which streams check the owners of their consumers.
     pub fn owners(&self) -> AccountOwners {
-        // In operator mode there are no configured users, and each account would keep an old
-        // version of all others alive.
+        // In operator mode there are no configured users. Also, each account would hold on to this
+        // view, and so keep an old version of all other accounts alive.
         if self.options.trust().is_some() {
             return AccountOwners::default();
         }

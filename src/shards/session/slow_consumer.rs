@@ -16,7 +16,7 @@ pub struct SlowConsumer {
     pub number: ClientNumber,
     pub origin: PeerAddress,
     pub account: AccountId,
-    /// One of the two slow consumer reasons.
+    /// Either the pending limit or the write deadline was exceeded.
     pub reason: CloseReason,
     pub closed_at: Now,
     pub pending_bytes: usize,
@@ -24,13 +24,13 @@ pub struct SlowConsumer {
     pub backlog_sample: Option<BacklogSample>,
 }
 
-/// What dominated the pending bytes.
+/// The subject and subscription that account for most of the pending bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BacklogSample {
     /// The most frequent subject, as delivered. `None` if there are many subjects with few messages
     /// each.
     pub subject: Option<Box<[u8]>>,
-    /// The subscription of those messages. Its pattern is `None` if it has ended since.
+    /// The subscription of those messages. `pattern` is `None` if the subscription has ended since.
     pub sid: Box<[u8]>,
     pub pattern: Option<Box<[u8]>>,
     /// Empty without a queue group.
@@ -63,7 +63,7 @@ impl SlowConsumer {
     }
 
     /// The log line, given the account's name. It avoids the wording of nats-server's line, because
-    /// tools count slow consumers by that.
+    /// tools count slow consumers by matching that wording.
     pub fn told(&self, account: &str) -> String {
         let bytes = self.pending_bytes;
         let what = match &self.backlog_sample {
@@ -73,7 +73,8 @@ impl SlowConsumer {
         format!("Did not keep up in account {account}: {bytes} bytes waiting, {what}")
     }
 
-    /// Converts to text for events and pages. Subjects may not be valid UTF-8.
+    /// Converts to the form used in events and monitoring pages. The conversion is lossy, since a
+    /// subject need not be valid UTF-8.
     pub fn report(&self) -> client_event::SlowConsumer {
         let sample = self.backlog_sample.as_ref();
         let text =

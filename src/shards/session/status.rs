@@ -6,9 +6,9 @@ use trunkline_base::sequence::Sequence;
 /// The server state that every session of a shard can see.
 #[derive(Clone, Debug, Default)]
 pub struct ServerStatus {
-    /// The simulator has no wall clock, so its times begin in 1970.
+    /// Converts to wall-clock time. In the simulator, which has no real clock, time begins in 1970.
     pub wall: WallClock,
-    /// Numbers the events of the server. All threads share it.
+    /// The source of sequence numbers for the server's events. All threads share it.
     pub events: Sequence,
     /// In lame duck mode, `INFO` tells clients to connect to another server.
     pub is_lame_duck: bool,

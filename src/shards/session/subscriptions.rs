@@ -1,8 +1,8 @@
 //! A session's subscriptions, keyed by the peer's sids.
 //!
-//! A subscription that has had its last delivery is *spent*. The shard removes it a little later,
-//! off the message's path. To the peer it has already ended, so an operation that encounters a
-//! spent subscription removes it first, and the shard then skips it.
+//! A subscription that has had its last delivery is *exhausted*. The shard removes it a little
+//! later, outside the delivery path. To the peer it has already ended, so an operation that
+//! encounters an exhausted subscription removes it first, and the shard then skips it.
 
 use super::endpoint::Endpoint;
 use super::role::Context;
@@ -17,7 +17,7 @@ use trunkline_routing::router::Router;
 #[derive(Debug)]
 pub(super) struct Subscriptions {
     by_sid: KeyTable,
-    /// Total number of tokens by which wildcard subscriptions exceed the usual depth.
+    /// The number of tokens beyond `SHALLOW_TOKENS`, summed over all wildcard subscriptions.
     deep_tokens: usize,
 }
 
@@ -91,8 +91,9 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Ends a subscription after `max` deliveries in total, or immediately. The trace log
-    /// attributes this to the peer `traced`.
+    /// Ends a subscription after `max` deliveries in total, or immediately if `max` is `None` or
+    /// already reached. If `trace_peer` is given, the end is logged as a trace line of that
+    /// connection.
     pub(super) fn end_after(
         &mut self,
         sid: &[u8],
@@ -114,7 +115,7 @@ impl Subscriptions {
         }
     }
 
-    /// Frees a sid if its subscription is spent.
+    /// Frees a sid if its subscription is exhausted.
     pub(super) fn end_if_spent(&mut self, sid: &[u8], peer: &Endpoint, context: &mut Context<'_>) {
         if context.router.has_spent()
             && let Some(id) = self.find(sid, context.router)
@@ -124,7 +125,7 @@ impl Subscriptions {
         }
     }
 
-    /// Ends the spent subscriptions, so that they count against no limit. Returns whether there
+    /// Ends the exhausted subscriptions, so that they count against no limit. Returns whether there
     /// were any.
     #[cold]
     pub(super) fn end_all_spent(&mut self, peer: &Endpoint, context: &mut Context<'_>) -> bool {
@@ -164,7 +165,7 @@ impl Subscriptions {
         }
     }
 
-    /// Ends as many subscriptions as the budget allows. Returns whether all have ended.
+    /// Ends as many subscriptions as the turn's work budget allows. Returns whether all have ended.
     pub(super) fn end_some(
         &mut self,
         traced: Option<&Endpoint>,

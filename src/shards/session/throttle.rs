@@ -1,9 +1,9 @@
 //! Rate limits, which determine when a client may publish its next message. *Hot path* for
 //! rate-limited clients.
 //!
-//! Each limit is a bucket shared by all shards, which stores the time at which all messages so far
-//! are paid for (GCRA). A message is charged before it is published, and waits if the bucket is too
-//! far ahead. The connections of one user or account therefore take turns.
+//! Each limit is a bucket that all shards share. The bucket stores the time at which all messages
+//! so far will have been paid for (GCRA). A message is charged before it is published, and waits if
+//! that time is too far in the future. The connections of one user or account therefore take turns.
 //!
 //! Invariant: a message is charged once, however often it is retried.
 
@@ -23,13 +23,14 @@ const BURST_NANOS: u64 = NANOS_A_SECOND;
 /// The server's rate limits, and how often they have delayed clients.
 #[derive(Debug, Default)]
 pub struct Limiters {
-    /// All connections count their waits here, but each has its own buckets.
+    /// The per-connection limit. All connections count their waits here, but each has its own
+    /// buckets.
     connection: Option<Arc<Limiter>>,
     users: BTreeMap<String, Arc<Limiter>>,
     accounts: BTreeMap<String, Arc<Limiter>>,
 }
 
-/// One limit.
+/// One configured limit, with its buckets and the number of waits that it caused.
 #[derive(Debug)]
 pub struct Limiter {
     rate: Rate,
@@ -82,8 +83,8 @@ impl Limiters {
         connection.chain(users).chain(accounts)
     }
 
-    /// Builds a client's limits, reusing its previous state `before`. `None` if it has no limits.
-    /// The system account is only subject to limits that name it or its users.
+    /// Builds a client's limits, reusing its previous state. `None` if it has no limits. The system
+    /// account is only subject to limits that name it or its users.
     pub(super) fn throttle(
         &self,
         user: &str,
@@ -148,6 +149,7 @@ impl Limiter {
     }
 }
 
+/// Charges `units` to a bucket that allows `rate` units per second. Returns when they may be used.
 fn pay(bucket: &AtomicU64, units: u64, rate: NonZeroU64, now: Now) -> Now {
     let price = units.saturating_mul(NANOS_A_SECOND).div_ceil(rate.get());
     let add = |paid_until: u64| Some(paid_until.max(now.nanos()).saturating_add(price));
@@ -158,11 +160,12 @@ fn pay(bucket: &AtomicU64, units: u64, rate: NonZeroU64, now: Now) -> Now {
 }
 
 impl Throttle {
-    /// Charges a message that is queued after `behind` unpublished ones.
+    /// Charges a message that is queued after `queued_before` unpublished ones.
     ///
     /// # Errors
     /// How long the message must wait.
     pub(super) fn admit(&mut self, behind: usize, bytes: usize, now: Now) -> Result<(), Duration> {
+        // Charge the message, unless an earlier attempt already did.
         if behind >= self.paid {
             let own = self
                 .connection
@@ -175,6 +178,7 @@ impl Throttle {
             self.due = own.chain(shared).max().unwrap_or(now);
             self.paid += 1;
         }
+        // Only the last charged message can still have to wait.
         if behind + 1 == self.paid && self.due > now {
             Err(self.due.since(now))
         } else {

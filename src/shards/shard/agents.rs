@@ -1,5 +1,7 @@
 //! Connects this shard's MQTT clients with their agents (`session::client::mqtt`). *Hot path* of
 //! QoS 1 and 2.
+//! An agent is the session that talks to an account's session stores on behalf of this shard's MQTT
+//! clients. The uplink is the per-account state that the clients and their agent share.
 
 use super::sessions::Sessions;
 use crate::session::Session;
@@ -13,6 +15,7 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_mqtt::records::{AgentUpdate, ConnectionEvent, Record};
 
+/// Decodes the handle by which a session store refers to a connection.
 #[inline]
 fn connection_of(handle: u64) -> ConnectionId {
     let [slot, reuse] = [handle >> 32, handle & 0xffff_ffff].map(|it| it.try_into().unwrap_or(0));
@@ -23,7 +26,7 @@ fn connection_of(handle: u64) -> ConnectionId {
 }
 
 impl Sessions {
-    /// Runs one slice of one uplink's pending work.
+    /// Runs a bounded amount of the pending work of the next uplink that is due.
     pub(super) fn run_uplink(&mut self) {
         let Some(account) = self.requests.uplinks.due.pop_front() else {
             return;
@@ -33,6 +36,7 @@ impl Sessions {
         };
         let agent =
             known.unwrap_or_else(|| self.add(|id, context| Session::agent(id, account, context)));
+        // `|` does not short-circuit, so all three make progress.
         let has_more = !self.dispatch_store_events(account)
             | self.renew_some(account)
             | self.notify_rivals(account);
@@ -100,7 +104,8 @@ impl Sessions {
         is_all
     }
 
-    /// Notifies some connections of rivals with the same client ID. Returns whether more remain.
+    /// Notifies some connections of other connections with the same client ID. Returns whether more
+    /// remain.
     fn notify_rivals(&mut self, account: AccountId) -> bool {
         while let Some((handle, rival)) =
             (self.uplink(account)).and_then(|uplink| uplink.outage.rivals.pop_front())
@@ -117,7 +122,7 @@ impl Sessions {
         false
     }
 
-    /// Runs `act` on a connection, if it is still a device of this account.
+    /// Runs `f` on a connection, if it is still an MQTT client that uses this account's uplink.
     #[inline]
     fn step_device(
         &mut self,
@@ -131,7 +136,8 @@ impl Sessions {
         });
     }
 
-    /// Lets some connections reclaim their sessions on a new channel. Returns whether more remain.
+    /// Lets some connections reclaim their sessions after the channel to a session store was
+    /// replaced. Returns whether more remain.
     fn renew_some(&mut self, account: AccountId) -> bool {
         let Some(from) = self.uplink(account).and_then(|uplink| uplink.renews_from) else {
             return false;

@@ -1,12 +1,13 @@
-//! Long-running work, cut into slices that run between the steps of a turn. *Off the hot path.*
+//! Long-running work, cut into slices that run between the steps of a turn (one pass of the shard's
+//! event loop). *Off the hot path.*
 //!
-//! | chore | what may take long |
+//! | job | what may take long |
 //! |---|---|
 //! | a session that is behind | input buffered in a pause, or subscriptions that a `CONNECT` ends |
 //! | messages for a socketless session | storing them (`jetstream`) |
 //! | MQTT requests and store events | a session store may have megabytes of them (`agents`) |
 //! | a session that has ended | removing its subscriptions: a million take a second |
-//! | spent subscriptions | one message can end all subscriptions to its subject |
+//! | exhausted subscriptions | one message can end all subscriptions to its subject |
 //! | slow consumers | one message can overflow thousands of them (`slow`) |
 //! | a new configuration | applying it to all sessions and subscriptions (`reload`) |
 //! | clients beyond a new limit | listing all clients (`surplus`) |
@@ -18,10 +19,10 @@
 //! | a shard's first link | announcing all subscriptions again (`link_mail`) |
 //!
 //! Invariants
-//! - A slice only starts while there is budget, and not while the lanes are full, because it may
-//!   make announcements.
-//! - Unfinished work is harmless. Nothing is delivered to a session that has ended, or to a spent
-//!   subscription.
+//! - A slice only starts while there is budget, and not while the lanes (the queues to other
+//!   shards) are full, because it may announce subscriptions on them.
+//! - Unfinished work is harmless. Nothing is delivered to a session that has ended, or to a
+//!   subscription that has exhausted its delivery limit.
 
 use super::lame_duck::LameDuck;
 use super::reload::Reloading;
@@ -30,7 +31,7 @@ use super::surplus::Surplus;
 use trunkline_base::budget::price;
 use trunkline_routing::router::{announcer, standby};
 
-/// The progress of unfinished chores that visit all sessions.
+/// The progress of unfinished jobs that visit all sessions.
 #[derive(Debug, Default)]
 pub(super) struct Chores {
     pub(super) reloading: Option<Reloading>,
@@ -64,7 +65,7 @@ impl Chores {
         self.reloading.is_some() || self.surplus.is_some()
     }
 
-    /// Advances each chore by a small step.
+    /// Advances each job by a small step.
     pub(super) fn go_on(&mut self, sessions: &mut Sessions) {
         sessions.notify_jetstream_of_interest();
         match sessions.router.outboxes.next_unread() {
@@ -78,6 +79,7 @@ impl Chores {
         standby::replay_some(&mut sessions.router);
         self.informing = self.informing.and_then(|from| inform_some(sessions, from));
         self.following_clock = (self.following_clock).and_then(|from| follow_clock(sessions, from));
+        // `run_slice` returns `false` when its job is finished, which drops the job.
         self.surplus.take_if(|surplus| !surplus.go_on(sessions));
         self.reloading
             .take_if(|reloading| !reloading.go_on(sessions));

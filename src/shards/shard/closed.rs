@@ -29,9 +29,10 @@ pub(super) struct Closed {
     connections: VecDeque<Arc<ClosedConnection>>,
     /// The sequence number of the first entry, counted since the shard started.
     first: u64,
-    /// The entries before this sequence number have no subscriptions.
+    /// The entries before this sequence number have had their subscriptions dropped.
     bare_until: u64,
-    /// The memory of the connections without their subscriptions, and that of the subscriptions.
+    /// The memory used by the entries, excluding their subscriptions, which `subscription_bytes`
+    /// counts.
     bytes: usize,
     subscription_bytes: usize,
 }
@@ -106,6 +107,7 @@ impl Closed {
         (listed, next)
     }
 
+    /// Drops the subscriptions of the oldest entries until the rest fit in their memory limit.
     fn strip(&mut self) {
         self.bare_until = self.bare_until.max(self.first);
         while self.subscription_bytes > CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX {

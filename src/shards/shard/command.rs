@@ -1,4 +1,4 @@
-//! Commands and queries from the system services to a shard, other than the monitor's. *Control
+//! Commands and queries from the system services to a shard, excluding monitoring queries. *Control
 //! path, between the steps of a turn.*
 
 use super::sessions::Sessions;
@@ -20,7 +20,7 @@ use trunkline_routing::links::Family;
 pub enum Command {
     /// Close this client or leaf node.
     Kick(ClientNumber),
-    /// Send this client a lame duck `INFO`.
+    /// Send a lame duck `INFO` to this client.
     Warn(ClientNumber),
     /// Get this client's permissions.
     Permissions(ClientNumber),
@@ -32,14 +32,16 @@ pub enum Command {
     Newest(AccountId, usize),
     /// Close this client if its account has too many connections.
     KeepToLimits(ConnectionId),
-    /// Like `Newest` and `KeepToLimits`, for leaf nodes.
+    /// Like `Newest`, for leaf nodes. `EnforceLeafLimits` likewise corresponds to `EnforceLimits`.
     NewestLeafs(AccountId, usize),
     KeepLeafToLimits(ConnectionId),
     /// List the shard's routes.
     Routes,
-    /// Start a flush of every route.
+    /// Start a flush of every route, which confirms that the remote server has all current
+    /// subscriptions.
     FlushRoutes,
-    /// List one page of the subscriptions behind a link. The first page starts at 0.
+    /// List one page of the subscriptions behind a link. The number is the page's start index,
+    /// which is 0 for the first page.
     RouteSubscriptions(ClientNumber, u32),
 }
 

@@ -4,35 +4,35 @@
 //! shard as one value. The session continues there, but other shards still send its messages to the
 //! old shard. The old shard therefore keeps its subscriptions and its outbox for a moment:
 //!
-//! 1. The session leaves once everything that the old shard has packed is on the lanes
-//!    ([`Shard::depart`]).
-//! 2. The new shard subscribes for it ([`Shard::arrive`]), and sends a [`Move`] to all other
+//! 1. The session leaves once all of the old shard's outgoing messages are on the lanes, the queues
+//!    between shards ([`Shard::depart`]).
+//! 2. The new shard subscribes for it ([`Shard::arrive`]), and sends a [`Migration`] to all other
 //!    shards.
-//! 3. Each shard that receives the `Move` forwards it to the old and the new shard. On that shard's
-//!    lanes, it separates the messages that the connection gets through its old shard from those
-//!    that it gets through the new one.
-//! 4. Once the old shard has the `Move` from all others, it has every message that it must deliver.
-//!    It ends the subscriptions, and sends the rest of the outbox to the new shard
-//!    ([`Effect::SendRest`]).
-//! 5. Once the new shard has that rest, and the `Move` from all others, it prepends the rest to
-//!    what it has gathered itself, and resumes serving the client ([`Effect::Arrived`]). No shard
+//! 3. Each shard that receives the `Migration` forwards it to the old and the new shard. On that
+//!    shard's lanes, the forwarded `Migration` separates the messages that the connection gets
+//!    through its old shard from those that it gets through the new one.
+//! 4. Once the old shard has the `Migration` from all others, it has every message that it must
+//!    deliver. It ends the subscriptions, and sends the remainder of the outbox to the new shard
+//!    ([`Effect::SendRemainder`]).
+//! 5. Once the new shard has that remainder, and the `Migration` from all others, it prepends the
+//!    remainder to its own outbox, and resumes serving the client ([`Effect::Arrived`]). No shard
 //!    has blocked on another.
 //!
 //! **No message is lost or duplicated.** Each shard publishes some messages before it receives the
-//! `Move`, and the others afterwards. The former are for the old shard, which still has the
+//! `Migration`, and the others afterwards. The former are for the old shard, which still has the
 //! subscriptions. The latter are for the new one, whose subscriptions are already known, because
-//! announcements overtake messages. A shard may send a message to both because of other
-//! subscriptions. The gates of the two outboxes then decide (`router::outbox`), and they follow the
-//! same `Move`.
+//! announcements of subscriptions overtake messages. A shard may send a message to both because of
+//! other subscriptions. Each of the two outboxes therefore has a gate, which accepts or blocks
+//! messages by source shard (`router::outbox`). Both gates switch on the same `Migration`.
 //!
 //! **Order is preserved.** The client receives everything from the old shard first. Suppose that
 //! message `q` causally follows message `p`, and `p` is for the new shard. Then the publisher of
-//! `p` had received the `Move`, or sent it. So `q` also follows the `Move`, and the publisher of
-//! `q` received the `Move` first (`lanes`). So `q` is for the new shard too. The client's own
-//! publishes are on the lanes before it resumes.
+//! `p` had received the `Migration`, or sent it. So `q` also follows the `Migration`, and the
+//! publisher of `q` received the `Migration` first (`lanes`). So `q` is for the new shard too. The
+//! client's own publishes are on the lanes before it resumes.
 //!
-//! If the picked member of a queue group does not receive a message on that shard, the message is
-//! handed on, as if the member had left.
+//! If a gate blocks a message for which the connection was the chosen member of a queue group, the
+//! message is rerouted, as if the member had left.
 //!
 //! A link moves in the same steps. `router::link_move` has its specifics.
 
@@ -60,7 +60,7 @@ use trunkline_routing::router::{
 pub(super) struct Transit {
     departed: Vec<Departed>,
     arrived: Vec<Arrived>,
-    /// Outbox remainders, which are sent once everything that was packed is on the lanes.
+    /// Outbox remainders, which are sent once all outgoing messages are on the lanes.
     rests: Vec<(ShardId, Box<Rest>)>,
 }
 
@@ -120,8 +120,8 @@ pub struct Rest {
 }
 
 impl Shard {
-    /// Finds the connection to move to another shard. One that is merely busy is returned too,
-    /// since it may be able to move later.
+    /// Finds the connection to move to another shard. A connection that is merely busy is returned
+    /// too, since it may be able to move later.
     ///
     /// # Errors
     /// If the connection cannot move for any other reason.
@@ -254,7 +254,7 @@ impl Sessions {
         let session = self.slots.begin_closing(id);
         let session = session.and_then(Session::into_movable);
         let mut session = session.ok_or(Immovable::NoSuchClient)?;
-        // The slot stays occupied because of the subscriptions.
+        // The slot stays occupied until the subscriptions end.
         self.slots.socket_closed(id);
         self.members.leave(id.slot);
         let (link, departed_link) = match &mut session {
@@ -339,7 +339,7 @@ impl Sessions {
         self.waiting.transit.rests.push((moved.to, Box::new(rest)));
     }
 
-    /// Sends the outbox remainders. Everything that was packed must be on the lanes.
+    /// Sends the outbox remainders. All outgoing messages must already be on the lanes.
     pub(super) fn send_rests(&mut self) {
         for (to, rest) in self.waiting.transit.rests.drain(..) {
             self.effects.push(Effect::SendRest(to, rest));
@@ -385,6 +385,8 @@ impl Sessions {
 impl Sessions {
     fn arrive(&mut self, moved: Box<MovedSession>) -> Result<ConnectionId, Box<MovedSession>> {
         let lead = moved.settings_number.wrapping_sub(self.settings_number);
+        // The version wraps around, so a small positive difference means that the session's is
+        // newer.
         if lead != 0 && lead < u32::MAX / 2 {
             return Err(moved);
         }
@@ -439,7 +441,8 @@ impl Sessions {
             ended: None,
         });
         if lead != 0 {
-            // The reload has already passed this slot.
+            // The session has older settings than this shard, whose reload has already passed this
+            // slot.
             self.step(id, |session, context| {
                 if let Some(route) = session.as_route_mut() {
                     route.catch_up_on_accounts(&settings, context);

@@ -1,8 +1,8 @@
 //! Receives consecutive messages that another shard packed into a delivery batch. *Hot path* for
 //! stream messages.
 //!
-//! The recipient is looked up here, once for all of them, because the other shard only knows that
-//! this one has interest.
+//! A delivery batch is a run of messages that a stream sends in one go. The recipient is looked up
+//! here, once for all of them, because the other shard only knows that this shard has interest.
 
 use super::sessions::Sessions;
 use trunkline_base::budget::price;
@@ -11,8 +11,8 @@ use trunkline_routing::lanes::{Carried, Items};
 use trunkline_routing::router::DeliveryBatch;
 
 impl Sessions {
-    /// Delivers a message, and the rest of its delivery batch in `items`, as far as the budget
-    /// allows. Returns the remaining items.
+    /// Delivers `first` (a message with its stored subject, if any), and the rest of its delivery
+    /// batch in `items`, as far as the budget allows. Returns the remaining items.
     #[inline(never)]
     pub(super) fn receive_delivery_batch<'p>(
         &mut self,
@@ -26,6 +26,7 @@ impl Sessions {
         let mut batch = DeliveryBatch::new(carried.scope, carried.publisher);
         loop {
             self.history.tally.runs_from_lanes += u64::from(shown.is_none());
+            // A message that the batch cannot take is routed on its own.
             if !router.receive_in_delivery_batch(&mut batch, shown, &carried.uniform.first, memo) {
                 match shown {
                     Some(shown) => services.receive_shown(router, shown, &carried, memo),

@@ -1,5 +1,6 @@
-//! The traffic of closed connections, by account. Added to that of the open connections, it gives
-//! an account's total without a counter update per message. *Per closed connection.*
+//! The traffic of closed connections, by account. An account's total is this plus the traffic of
+//! its open connections, so no per-account counter has to be updated for each message. *Per closed
+//! connection.*
 //!
 //! A connection that changed accounts counts towards its last one.
 
@@ -24,7 +25,7 @@ impl Ended {
     }
 }
 
-/// Accounts without closed connections have no entry.
+/// The totals by account. Accounts without closed connections have no entry.
 #[derive(Debug, Default)]
 pub(super) struct EndedByAccount(KeyMap<AccountId, Ended>);
 

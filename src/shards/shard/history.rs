@@ -23,10 +23,13 @@ pub struct Tally {
     pub connected_as_leafs: u64,
     /// Leaf nodes that have logged in, and so stopped being clients.
     pub linked: u64,
+    /// Clients that were closed as slow: for too many pending bytes, and for a missed write
+    /// deadline.
     pub slow_consumers_pending: u64,
     pub slow_consumers_deadline: u64,
+    /// Clients that were closed because they did not answer pings.
     pub stale: u64,
-    /// Links that were closed as slow, and as stale, by their `Family`.
+    /// Links that were closed as slow, and as stale, indexed by `LinkFamily`.
     pub slow_links: [u64; 3],
     pub stale_links: [u64; 3],
     pub pauses: u64,
@@ -35,13 +38,14 @@ pub struct Tally {
     /// Connections that moved here from another shard, and from here to another.
     pub moved_here: u64,
     pub moved_away: u64,
-    /// Parcels received from other shards, and the runs of messages in them.
+    /// The number of parcels (the units in which other shards send messages) received, and of the
+    /// message batches in them.
     pub parcels: u64,
     pub runs_from_lanes: u64,
 }
 
 impl History {
-    /// Remembers at most `closed_max` closed connections.
+    /// Remembers at most `max_closed` closed connections.
     pub(super) fn new(closed_max: usize) -> History {
         History {
             tally: Tally::default(),

@@ -13,6 +13,7 @@ impl Sessions {
     pub(super) fn add_internal(&mut self, account: AccountId) -> ConnectionId {
         let id = self.add(|id, context| Session::internal(id, account, context));
         let of_account = self.internal_clients.entry(account).or_default();
+        // Forget the connections that have ended.
         of_account.retain(|id| self.slots.get(*id).is_some());
         of_account.push(id);
         id

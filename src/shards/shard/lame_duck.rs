@@ -1,8 +1,8 @@
 //! Lame duck mode: the server tells its clients that it will stop, waits, and then closes them one
 //! by one, so that they do not all reconnect elsewhere at once (nats-server's `lameDuckMode`).
 //!
-//! Invariant: no single step iterates over all clients. They are notified slot by slot as a chore,
-//! and closed in the same order.
+//! Invariant: no single step iterates over all clients. They are notified slot by slot as a
+//! background job, and closed in the same order.
 
 use super::chores::inform_some;
 use super::sessions::Sessions;
@@ -14,7 +14,8 @@ use trunkline_base::rng::Rng;
 
 /// Maximum interval between two closes on a shard.
 const STEP_MAX: Duration = Duration::from_secs(1);
-/// The time allowed for closing if the grace period leaves none.
+/// The time over which clients are closed if the grace period takes up the whole lame duck
+/// duration.
 const CLOSING_MIN: Duration = Duration::from_secs(1);
 
 /// The schedule for closing clients.
@@ -43,7 +44,7 @@ impl LameDuck {
         self.warn_from.is_some()
     }
 
-    /// Closes the clients that are due. Returns whether the last one is gone.
+    /// Closes the clients that are due. Returns `true` if some were due and no client is left.
     pub(super) fn close_due(&mut self, sessions: &mut Sessions, rng: &mut Rng) -> bool {
         let count = self.due(sessions.now, rng);
         if count == 0 {
@@ -102,6 +103,7 @@ impl LameDuck {
         if now < self.next_at {
             return 0;
         }
+        // Wait for a random time between half the interval and all of it.
         let jitter = self.step / 2 / 1000 * rng.below(1001);
         self.next_at = now.after(self.step / 2 + jitter);
         self.batch

@@ -1,12 +1,13 @@
 //! A shard's end of the lanes: receives the parcels of other shards, and pushes its own. *Hot
 //! path.*
 //!
-//! Invariants
-//! - Announcements are handled before messages. Messages are handled in the order in which their
-//!   parcels were pushed, whichever shards pushed them (`lanes`).
-//! - A drain first takes a snapshot of (*notes*) what is on the lanes, and then handles as much as
-//!   the budget allows. The next turn resumes where it stopped, possibly within a parcel or a
-//!   uniform batch. The next drain only starts once this one has handled its whole snapshot.
+//! A lane is a queue from one shard to another, and a parcel is the batch that is put on it at
+//! once. A drain is one pass over the incoming lanes. Invariants:
+//! - Announcements (changes to subscriptions) are handled before messages. Messages are handled in
+//!   the order in which their parcels were pushed, whichever shards pushed them (`lanes`).
+//! - A drain first takes a snapshot of what is on the lanes, and then handles as much as the budget
+//!   allows. The next turn resumes where it stopped, possibly within a parcel or a uniform batch.
+//!   The next drain only starts once this one has handled its whole snapshot.
 //! - Until then, the shard handles no client input ([`Shard::is_congested`]), because a client may
 //!   have sent it in reaction to a message that is in the snapshot but not delivered yet. Bytes
 //!   that the driver reaps in the meantime wait for the next drain, which sees what caused them
@@ -42,8 +43,8 @@ impl Unpacking {
         standby::begin_parcel(&mut sessions.router, from, &parcel);
         sessions.history.tally.parcels += 1;
         let began = sessions.router.lanes.drain_began();
-        // An unused shard may sleep through announcements, which delays no client, so record no
-        // latency.
+        // An unused shard may sleep through announcements. That delays no client, so it is recorded
+        // as zero latency.
         let is_awaited = !(sessions.slots.is_empty() && parcel.announces());
         lane_times.record(
             if is_awaited {
@@ -105,8 +106,8 @@ impl Shard {
         self.is_draining() || self.sessions.router.lanes.is_held()
     }
 
-    /// Handles the drain's next parcel, or part of it. Returns whether there was one, and budget
-    /// for it. The driver may send heavy outboxes between two calls.
+    /// Handles the drain's next parcel, or part of it. Returns `false` if there is no parcel, or no
+    /// budget left. Between two calls, the driver may send outboxes that have grown large.
     #[inline]
     pub fn drain_next(&mut self) -> bool {
         self.is_draining() && self.unpack_next_parcel()
@@ -256,8 +257,8 @@ impl Shard {
         pushed
     }
 
-    /// The shards of the last [`Shard::push_parcels`] that need not be woken if they are
-    /// [unused](Shard::is_unused).
+    /// Among the shards that the last [`Shard::push_parcels`] returned, those that need not be
+    /// woken if they are [unused](Shard::is_unused).
     pub fn unhurried(&self) -> ShardSet {
         self.sessions.router.lanes.unhurried()
     }
@@ -281,7 +282,7 @@ impl Shard {
         lanes.is_congested() || lanes.is_overloading_peer() || self.defers_input()
     }
 
-    /// Whether an open parcel should be pushed before the turn ends.
+    /// Whether an open parcel is large enough to be pushed before the turn ends.
     pub fn has_heavy_parcel(&self) -> bool {
         self.sessions.router.lanes.is_heavy()
     }

@@ -1,4 +1,5 @@
-//! A shard's work for the links of other shards, and while it prepares for its own
+//! Handles the control messages that shards exchange about links to other servers. Before a shard
+//! opens its first link it must *prepare*, by learning the subscriptions of all other shards
 //! (`router::link_preparation`). *Control path.*
 
 use super::Effect;
@@ -17,7 +18,7 @@ use trunkline_routing::router::{
     standby,
 };
 
-/// Number of patterns that one slice of an introduction scans.
+/// Number of patterns that one slice of an interest sync scans.
 const PATTERNS_AT_ONCE: usize = 256;
 /// How long a link that has moved away is still reported. The monitor queries one shard after
 /// another, and could otherwise miss it on both.
@@ -40,8 +41,8 @@ pub(super) struct LinkWork {
 #[derive(Debug)]
 struct Introduction {
     to: ShardSet,
-    /// The next client pattern to announce. After those, `slot` is the next slot that may hold a
-    /// link.
+    /// The next client pattern to announce. Once it is `None`, `next_slot` is the next slot that
+    /// may hold a link.
     pattern: Option<u32>,
     slot: u32,
 }
@@ -62,7 +63,7 @@ impl LinkWork {
 }
 
 impl Sessions {
-    /// Handles link mail from another shard.
+    /// Handles a link control message from another shard.
     #[cold]
     pub(super) fn take_link_mail(&mut self, shard: ShardId, mail: LinkControl) {
         let router = &mut self.router;
@@ -105,7 +106,8 @@ impl Sessions {
         }
     }
 
-    /// Checks this shard's leaf nodes that lead to the same cluster as a link of another shard.
+    /// Checks `link`, which opened on another shard, against its twins here: the leaf node links
+    /// from the same account to the same cluster.
     fn judge_twins_of(&mut self, link: &OpenLink) {
         let Some((account, origin)) = link.leaf_of() else {
             return;
@@ -117,7 +119,8 @@ impl Sessions {
         }
     }
 
-    /// Queues a new link if it must wait until this shard is prepared, and returns whether it must.
+    /// Queues a new link if it must wait until this shard is prepared, and returns whether it was
+    /// queued.
     pub(super) fn queue_if_unprepared(&mut self, id: ConnectionId) -> bool {
         let is_waiting = self.route(id).is_some_and(Route::is_waiting);
         if is_waiting {
@@ -151,7 +154,8 @@ impl Sessions {
         }
     }
 
-    /// Runs one slice of an introduction. Returns it unless it is complete.
+    /// Runs one slice of an interest sync. Returns the updated progress, or `None` when the sync is
+    /// complete.
     fn introduce_some(&mut self, mut own: Introduction) -> Option<Introduction> {
         if own.pattern.is_some() {
             for _ in 0..PATTERNS_AT_ONCE {

@@ -12,7 +12,7 @@ pub(super) type Member = (AccountId, Slot);
 #[derive(Debug)]
 pub(super) struct Members {
     all: BTreeSet<Member>,
-    /// The last account of each slot.
+    /// The account of each slot's current or most recent session.
     accounts: Vec<AccountId>,
     pub(super) jetstream_accounts: JetStreamAccounts,
 }

@@ -1,21 +1,23 @@
 //! The state machine of one core. *Hot path.* Sans-IO: both the runtime and the simulator drive it.
 //!
-//! A turn runs in this order (docs/internals/architecture.md explains why):
+//! Shards exchange parcels (batches of messages, or of subscription announcements) over lanes
+//! (queues). A turn is one pass of the event loop, and runs in this order
+//! (docs/internals/architecture.md explains why):
 //! 1. the driver reaps the kernel's completions, without handling the received bytes;
 //! 2. [`Shard::drain_lanes`] handles the announcements and messages of the other shards;
 //! 3. [`Shard::receive`] handles the reaped bytes, unless [`Shard::is_congested`]. Bytes reaped
 //!    while [`Shard::defers_input`] are held until the next drain;
-//! 4. [`Shard::run_timers`], then [`Shard::run_chores`];
+//! 4. [`Shard::run_timers`], then [`Shard::run_jobs`];
 //! 5. [`Shard::push_parcels`], and then, only while [`Shard::may_send`], one send for each outbox
-//!    from [`Shard::next_dirty`]. [`Shard::grant_sends`] limits the bytes that a turn sends.
+//!    from [`Shard::next_dirty`]. [`Shard::set_send_budget`] limits the bytes that a turn sends.
 //!
 //! Invariants
 //! - Reap before drain, drain before ingest, parcels before sends. A subscription is therefore
 //!   effective on every shard before the `PONG` that follows it is on the wire. A driver that swaps
-//!   two of these steps breaks promise 1.
+//!   two of these steps breaks that guarantee, which is promise 1 of the architecture page.
 //! - Nothing is sent to a client before the messages that it published earlier are on their lanes.
 //!   Otherwise it could tell another client to unsubscribe, which would then miss them.
-//! - [`Shard::grant`] limits how much work may start. The driver resubmits the bytes that
+//! - [`Shard::set_budget`] limits how much work may start. The driver resubmits the bytes that
 //!   [`Shard::receive`] did not consume before any later bytes of the same connection, so order is
 //!   preserved wherever a turn ends.
 //! - The driver reads the clock for a drain after reaping, and for a push at the time of the push.
@@ -128,7 +130,8 @@ pub enum Effect {
     /// Stop reading from the socket. Bytes that were already received may still be submitted.
     PauseReading(ConnectionId),
     ResumeReading(ConnectionId),
-    /// Run this slow check, and call [`Shard::checked`] or [`Shard::unchecked`].
+    /// Run this slow check, such as a password hash, off the shard's thread, and call
+    /// [`Shard::handle_check_result`] or [`Shard::handle_check_dropped`].
     Check(ConnectionId, Check),
     /// Pass this to [`Shard::complete_move`] on the given shard, to which the connection has moved.
     SendRest(ShardId, Box<Rest>),
@@ -303,8 +306,8 @@ impl Shard {
             .add(|id, context| Session::plain_client(id, number, address, context))
     }
 
-    /// Adds a new client that has stages before its session. [`Shard::greet`] and [`Shard::open`]
-    /// must follow.
+    /// Adds a new client whose bytes pass through stages, such as TLS or WebSocket, before its
+    /// session. [`Shard::greet`] and [`Shard::open`] must follow.
     pub fn admit(
         &mut self,
         number: ClientNumber,
@@ -354,7 +357,7 @@ impl Shard {
         }
     }
 
-    /// Counts a failure that affected a connection below its session.
+    /// Counts a failure in a layer below the connection's session, such as TLS.
     pub fn count_failure(&mut self, id: ConnectionId, failure: Failure) {
         let sessions = &mut self.sessions;
         if let Some(session) = sessions.slots.get(id) {
@@ -434,7 +437,8 @@ impl Shard {
         if reason == CloseReason::ClientClosed
             || reason == CloseReason::ReadError && self.is_rate_limited(id)
         {
-            // The peer may close right after its last message, which a pause must not lose.
+            // The peer may close right after its last message. If the session is paused, that
+            // message must still be handled.
             self.sessions.resume(id);
             let intake = self.sessions.intake(id);
             if intake.is_some_and(|intake| intake.hang_up(reason)) {
@@ -457,6 +461,7 @@ impl Shard {
             let (inquiry, finding) = &**answered;
             let now = self.sessions.now;
             (self.sessions.requests.recent_facts).learn(inquiry, finding, now);
+            // A refresh only updates the cache. No session is waiting for it.
             if inquiry.purpose == Purpose::Renewal {
                 return;
             }
@@ -467,7 +472,8 @@ impl Shard {
         self.sessions.settle();
     }
 
-    /// Reports that a check was dropped, because so many are queued that it would finish too late.
+    /// Reports that a check was dropped, because the queue is so long that it would finish too
+    /// late.
     pub fn unchecked(&mut self, id: ConnectionId) {
         if let Some(endpoint) = self.endpoint(id) {
             let cause = endpoint.failure_of_late_login(LoginFailure::Overloaded);
@@ -522,7 +528,7 @@ impl Shard {
         self.chores.are_unfinished(&self.sessions)
     }
 
-    /// Continues long-running work, as far as the budget allows. Each chore makes at least a small
+    /// Continues long-running work, as far as the budget allows. Each job makes at least a small
     /// step.
     pub fn run_chores(&mut self) {
         while self.has_chores() && !self.is_congested() {
@@ -531,8 +537,9 @@ impl Shard {
                 break;
             }
         }
-        // The budget may have run out before a session's turn. A lane to a stopped shard stays
-        // full, so shutdown must not wait for congestion to clear.
+        // Keep the flag only if a session is still waiting to run because the budget ran out.
+        // Congestion does not count: a lane to a stopped shard stays full, so shutdown would wait
+        // forever.
         let are_waiting = self.sessions.waiting.has_work() && !self.is_congested();
         self.sessions.wal().has_woken &= are_waiting;
     }
@@ -650,9 +657,10 @@ impl Shard {
         self.sessions.history.slow_consumers.iter()
     }
 
-    /// Switches to new settings. Chores apply them to the existing sessions.
+    /// Switches to new settings. Background jobs apply them to the existing sessions.
     pub fn reload(&mut self, settings: impl Into<Arc<Settings>>) {
-        // The supervisor waits for the end of one reload before it begins another.
+        // The supervisor waits for the end of one reload before it begins another, so normally
+        // there is none to finish here.
         if let Some(mut unfinished) = self.chores.reloading.take() {
             while unfinished.go_on(&mut self.sessions) {}
         }
@@ -663,6 +671,8 @@ impl Shard {
         self.chores.reloading = Some(Reloading::begin(settings, &mut self.sessions));
         if let Some(at) = self.stuck_check_at {
             let deadline = self.sessions.settings.write_deadline_min();
+            // The write deadline may now be shorter. Stuck sends are checked eight times per
+            // deadline.
             let soon = self.sessions.now.after(deadline / 8);
             self.stuck_check_at = Some(at.min(soon));
         }
@@ -673,13 +683,13 @@ impl Shard {
         self.chores.are_reloading()
     }
 
-    /// Closes clients, the newest first, until there are no more than `clients_max`.
+    /// Closes clients, the newest first, until there are no more than `max_clients`.
     pub fn keep_at_most(&mut self, clients_max: usize) {
         self.chores.surplus = Surplus::new(clients_max, &self.sessions);
     }
 
-    /// Tells every client that the server is about to stop, and starts closing them after the grace
-    /// period.
+    /// Notifies every client that the server is about to stop, and starts closing them after the
+    /// grace period.
     pub fn enter_lame_duck(&mut self) {
         if self.chores.lame_duck.is_some() {
             return;
@@ -715,7 +725,8 @@ impl Shard {
             self.sessions.close(id, CloseReason::ServerShutdown);
         }
         self.stop_jetstream();
-        // Without a limit, a stream would send all that its consumers want.
+        // Restore a limit for the jobs. Without one, a stream would send all that its consumers
+        // want.
         self.grant(CHORE_STEPS);
         self.run_chores();
         self.sessions.stop_wal();

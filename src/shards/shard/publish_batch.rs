@@ -1,4 +1,5 @@
-//! Receives a publish batch from another shard. *Hot path* of streams.
+//! Receives a publish batch (consecutive publishes or acks of one connection) from another shard.
+//! *Hot path* of streams.
 
 use super::sessions::Sessions;
 use trunkline_base::budget::price;
@@ -8,7 +9,7 @@ use trunkline_routing::router::PublishBatchBackoff;
 
 impl Sessions {
     /// Delivers the messages together where they share a route, and otherwise one by one. Returns
-    /// how many the budget sufficed for, which is at least one.
+    /// the number delivered before the work budget ran out, which is at least one.
     #[inline(never)]
     pub(super) fn receive_publish_batch(
         &mut self,
@@ -23,6 +24,8 @@ impl Sessions {
         loop {
             let together = router.receive_publish_batch(&all.behind(done), memo);
             done += together;
+            // Deliver some messages singly before trying to batch again. The backoff decides how
+            // many.
             for one in all.behind(done).singly().take(tries.to_skip(together)) {
                 if done > 0 && router.is_spent() {
                     break;

@@ -1,15 +1,15 @@
 //! Applies a new configuration. Each shard switches to it in one turn, and applies it to its
 //! sessions and subscriptions in slices. *Off the hot path.*
 //!
-//! Every shard receives the same settings as a directive, and switches to them between two turns.
-//! For a while, some sessions therefore follow the new settings and some the old, both on this
-//! shard and on others.
+//! Every shard receives the same settings from the main thread, and switches to them between two
+//! turns (passes of its event loop). For a while, some sessions therefore follow the new settings
+//! and some the old, both on this shard and on others.
 //!
 //! Invariants
 //! - Each side of a message follows one configuration. On the publisher's side, it determines
 //!   whether the message may be published, how its subject is mapped, and which services it goes
 //!   to. A session applies the new settings before it does anything else
-//!   ([`Sessions::take_settings`]).
+//!   ([`Sessions::apply_settings`]).
 //! - On the subscriber's side, the configuration determines which subscriptions exist, what they
 //!   receive through stream imports, and which subjects are hidden from them. This changes
 //!   atomically for each client, and then for each subscription.
@@ -48,7 +48,7 @@ enum Phase {
     /// Clients are closed if their accounts have too many. Those closed in the previous phase no
     /// longer count against the rest.
     Limits(Member),
-    /// `None` when no session is left.
+    /// Updates the stream imports of each session's subscriptions. `None` when no session is left.
     Streams(Option<Member>),
 }
 
@@ -68,7 +68,9 @@ impl Reloading {
         };
         sessions.concerned = concerned.clone();
         let before_accounts = Arc::clone(&before.accounts);
-        // Outside operator mode, an account that was skipped would keep the old options in memory.
+        // If this holds, only the JetStream sessions of changed accounts are updated. Outside
+        // operator mode it also requires the very same options, because a skipped account would
+        // keep the old ones in memory.
         let has_same_jetstream = before.options.jetstream == settings.options.jetstream
             && before.options.streaming == settings.options.streaming
             && (Arc::ptr_eq(&before.options, &settings.options)

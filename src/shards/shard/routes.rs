@@ -19,7 +19,8 @@ use trunkline_routing::router::{Edge, LinkControl, LinkName, Router, link_mail, 
 /// Number of patterns scanned for one page of a link's subscriptions.
 const PATTERNS_AT_ONCE: u32 = 512;
 
-/// Enables the router's relay, if the server has leaf nodes or gateways.
+/// Enables the router's relay, which passes subscriptions from one link to another, if the server
+/// has leaf nodes or gateways.
 pub(super) fn relay_if_needed(settings: &Settings, router: &mut Router) {
     let options = &settings.options;
     if options.has_edges() {
@@ -77,7 +78,8 @@ impl Sessions {
         if let Some(id) = self.numbered_link(number) {
             self.step_route(id, |route, context| route.follow(order, context));
         } else if let (Some(slot), LinkCommand::Send(line)) = (leaving, order) {
-            // Later lines may go straight to the link's new shard.
+            // The link is moving away, but write the line here to keep it in order: later lines may
+            // go straight to the link's new shard.
             self.router.write_to_link(slot, line);
         } else if let Some(shard) = shard {
             let mail = LinkControl::Order(number, order.clone());
@@ -114,7 +116,8 @@ impl Sessions {
         }
     }
 
-    /// Starts a flush of each link. Returns each link with the mark at which its flush is complete.
+    /// Starts a flush of each link. Returns each link with the counter value at which its flush is
+    /// complete.
     pub(super) fn flush_routes(&mut self) -> Vec<(ClientNumber, u64)> {
         let links = self.router.links.iter().map(|link| (link.id, link.number));
         let mut ends = Vec::new();
@@ -177,7 +180,8 @@ impl Sessions {
         newest
     }
 
-    /// The connection of a link that the membership knows, which excludes inbound leaf nodes.
+    /// Finds a link by the number under which the cluster membership knows it. Inbound leaf nodes
+    /// are never found, since the membership does not track them.
     pub(super) fn numbered_link(&self, number: ClientNumber) -> Option<ConnectionId> {
         let open = self.router.links.named(ordered(number)).map(|link| link.id);
         let is_it = |id: &ConnectionId| {
@@ -205,7 +209,7 @@ impl Sessions {
     }
 }
 
-/// The name of a link that the membership knows by this number.
+/// The key of a link that the cluster membership knows by this number.
 fn ordered(number: ClientNumber) -> LinkName {
     LinkName {
         number,

@@ -1,7 +1,8 @@
 //! Hands outgoing bytes from the outboxes to the driver. *Hot path.*
 //!
-//! Invariant: at most one batch per connection is in flight. A late report from the driver about a
-//! connection that no longer exists only frees the memory.
+//! An outbox holds a connection's unsent bytes, and is *dirty* while it needs a send. The driver is
+//! the code that performs the I/O. Invariant: at most one batch per connection is in flight. A late
+//! report from the driver about a connection that no longer exists only frees the memory.
 
 use super::Shard;
 use bytes::Bytes;
@@ -14,7 +15,7 @@ impl Shard {
         self.sessions.router.outboxes.dirty_count() > 0
     }
 
-    /// Whether anything is waiting to be pushed or sent.
+    /// Whether anything is waiting to be pushed to another shard or sent to a connection.
     pub fn has_output(&self) -> bool {
         self.has_dirty() || self.has_open_parcels()
     }
@@ -82,8 +83,9 @@ impl Shard {
         }
     }
 
-    /// Lets a session read its sink, charging the work that filled it. No publisher can therefore
-    /// outrun the CPU, not even one that cannot be paused.
+    /// Lets a socketless session read its sink (its input queue), using budget credited by the work
+    /// that filled the sink. No publisher can therefore outrun the reader, not even one that cannot
+    /// be paused.
     #[inline(never)]
     fn read_heavy_sink(&mut self, slot: Slot) {
         let router = &mut self.sessions.router;
@@ -97,8 +99,8 @@ impl Shard {
     }
 
     /// Whether nothing may be sent to a connection now, because messages that its client caused are
-    /// waiting for space on a lane. Its outbox becomes dirty again once they have been pushed. Call
-    /// this before each [`Shard::take_batch`].
+    /// waiting for space on a lane (a queue to another shard). Its outbox becomes dirty again once
+    /// they have been pushed. Call this before each [`Shard::take_batch`].
     pub fn holds_back(&mut self, id: ConnectionId) -> bool {
         self.sessions.holds_back(id)
     }
@@ -126,6 +128,7 @@ impl Shard {
     /// stuck sends.
     pub fn batch_delayed(&mut self) {
         let deadline = self.sessions.settings.write_deadline_min();
+        // Stuck sends are checked eight times per write deadline.
         let next = self.sessions.now.after(deadline / 8);
         self.stuck_check_at.get_or_insert(next);
     }

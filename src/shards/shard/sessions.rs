@@ -62,13 +62,14 @@ pub(super) struct Sessions {
     /// Pending effects for the driver.
     pub(super) effects: Vec<Effect>,
     pub(super) requests: Requests,
-    /// Number of pushes that got everything that was packed onto the lanes.
+    /// Number of complete pushes: those after which no outgoing message was left waiting for a lane
+    /// (a queue to another shard).
     pushes: u64,
-    /// Outboxes that are held back until the next such push.
+    /// Outboxes that are held back until the next complete push.
     held: Vec<Slot>,
 }
 
-/// Number of slots visited in one slice of a chore.
+/// Number of slots visited in one slice of a job.
 const SLOTS_AT_ONCE: u32 = 64;
 
 impl Sessions {
@@ -250,8 +251,8 @@ impl Sessions {
         }
     }
 
-    /// Handles the consequences of steps and deliveries. Call this after each of them; most have
-    /// none.
+    /// Handles the consequences of steps and deliveries. Call this after every step or delivery. It
+    /// is cheap, since there is usually nothing to do.
     #[inline]
     pub(super) fn settle(&mut self) {
         if self.is_unsettled() {
@@ -453,8 +454,8 @@ impl Sessions {
         if self.concerned.first_from(account) != Some(account) {
             return;
         }
-        // The reference count of these settings is shared by all shards, so clone them only for a
-        // session that needs them.
+        // All shards contend on this `Arc`'s reference count, so clone it only for a session that
+        // needs them.
         let Some(before) = self.settings_before.clone() else {
             return;
         };
@@ -467,8 +468,8 @@ impl Sessions {
         }
     }
 
-    /// Calls `act` for the sessions in some slots starting at `from`. Returns the slot to continue
-    /// with, if there are more. If `act` returns `false`, its session is not done, and iteration
+    /// Calls `f` for the sessions in some slots starting at `from`. Returns the slot to continue
+    /// with, if there are more. If `f` returns `false`, its session is not done, and iteration
     /// stops at that slot.
     pub(super) fn for_some(
         &mut self,
@@ -490,8 +491,8 @@ impl Sessions {
         (end < bound).then_some(end)
     }
 
-    /// Calls `act` for some sessions of `accounts`, starting at `from`. Returns the session to
-    /// continue with, if there are more. If `act` returns `false`, its session is not done, and
+    /// Calls `f` for some sessions of `accounts`, starting at `from`. Returns the session to
+    /// continue with, if there are more. If `f` returns `false`, its session is not done, and
     /// iteration stops there.
     pub(super) fn visit_some(
         &mut self,
@@ -535,7 +536,7 @@ impl Sessions {
         is_held
     }
 
-    /// Records that everything that was packed is now on the lanes.
+    /// Records a complete push: all outgoing messages are now on the lanes.
     #[inline]
     pub(super) fn all_pushed(&mut self) {
         self.pushes += 1;
@@ -556,6 +557,7 @@ impl Sessions {
     pub(super) fn take_effects(&mut self, into: &mut Vec<Effect>) {
         self.take_wal_effects();
         for (id, check) in self.requests.checks.drain(..) {
+            // The session waits for the result, unless the check only refreshes a cache.
             if !matches!(&check, Check::Inquiry(inquiry) if inquiry.purpose == Purpose::Renewal) {
                 self.effects.push(Effect::PauseReading(id));
             }

@@ -1,16 +1,16 @@
 //! The slot table that maps a shard's connections to their sessions. *Hot path.*
 //!
 //! ```text
-//! free ──insert──► Open ──begin_closing──► Closing
+//! free ──insert──► Open ──start_closing──► Closing
 //!   ▲                                         │ socket_closed and subscriptions_ended,
-//!   └─────────────── reuse + 1 ◄──────────────┘ in either order
+//!   └──────────── generation + 1 ◄────────────┘ in either order
 //! ```
 //!
 //! Invariants
 //! - A slot belongs to its connection until the driver has closed the socket and the session's last
 //!   subscription has ended.
 //! - A stale [`ConnectionId`] finds nothing, because the slot's next connection has a different
-//!   `reuse` number.
+//!   `generation`.
 
 use crate::session::Session;
 use crate::session::description::Description;
@@ -44,7 +44,7 @@ struct Use {
     reuse: u32,
     /// The version of the settings that the session follows.
     settings: u32,
-    /// The number of the last parcel push before the session's last step.
+    /// The shard's count of pushes to other shards, as of the session's last step.
     acted_after: u64,
 }
 
@@ -84,8 +84,8 @@ impl Slots {
         }
     }
 
-    /// Returns a session that is about to take a step, recording that the step's output leaves with
-    /// the next parcel push.
+    /// Returns a session that is about to take a step. Records the shard's current push count,
+    /// because the step's messages for other shards leave with the next push.
     #[inline]
     pub(super) fn begin_step(&mut self, id: ConnectionId, pushes: u64) -> Option<&mut Session> {
         if !self.has_reuse_of(id) {
@@ -98,7 +98,7 @@ impl Slots {
         Some(session)
     }
 
-    /// The number of the last push before the session's last step.
+    /// The shard's push count as of the session's last step.
     pub(super) fn acted_after(&self, id: ConnectionId) -> u64 {
         self.uses[id.slot.index()].acted_after
     }
@@ -146,7 +146,7 @@ impl Slots {
         self.entries.bound()
     }
 
-    /// The ID of the current connection in a slot, or of the last or next one.
+    /// The ID of the current connection in a slot, or of the next one if the slot is free.
     pub(super) fn id_of(&self, slot: Slot) -> ConnectionId {
         ConnectionId {
             slot,

@@ -1,7 +1,8 @@
 //! Detects, logs, closes and remembers slow consumers. *Off the hot path.*
 //!
 //! The first log line matches nats-server's. A second one describes what dominated the pending
-//! bytes. That is sampled from the outbox, so deliveries need not record anything.
+//! bytes. It is sampled from the outbox (the connection's unsent bytes), so deliveries need not
+//! record anything.
 
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
@@ -29,7 +30,8 @@ impl Sessions {
     /// Closes connections whose batch in flight has made no progress for the write deadline.
     /// Returns when to check again, or `None` if nothing is in flight.
     pub(super) fn close_stuck(&mut self) -> Option<Now> {
-        // Drained backlogs free capacity for those of other shards.
+        // Recount first: backlogs that have drained here free memory for the outboxes of other
+        // shards.
         self.count_backlogs();
         let mut any_in_flight = false;
         let mut stuck = Vec::new();
@@ -60,6 +62,7 @@ impl Sessions {
                 return Some(self.now);
             }
         }
+        // Check eight times per write deadline.
         any_in_flight.then(|| self.now.after(self.settings.write_deadline_min() / 8))
     }
 
@@ -80,9 +83,10 @@ impl Sessions {
     }
 
     /// Closes connections whose pending bytes exceed the limit, handling at least one. One message
-    /// can overflow thousands, so those beyond the budget are left to a chore.
+    /// can overflow thousands of outboxes, so those beyond the work budget are left to a background
+    /// job.
     pub(super) fn close_overflowed(&mut self) {
-        // The event about one closed connection may overflow another.
+        // Publishing the event for one closed connection may overflow another outbox.
         while let Some(slot) = self.router.outboxes.next_overflowed() {
             if let Some(shelved) = self.router.outboxes.move_to_lossy_backlog(slot) {
                 self.note_drops(slot, shelved);

@@ -1,5 +1,5 @@
-//! Closes the clients that exceed a lowered connection limit, newest first, as a chore. *Off the
-//! hot path.*
+//! Closes the clients that exceed a lowered connection limit, newest first, as a background job.
+//! *Off the hot path.*
 
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
@@ -11,7 +11,7 @@ use trunkline_base::log::Level;
 pub(super) struct Surplus {
     /// How many clients may stay.
     clients_max: usize,
-    /// The first slot that has not been listed yet.
+    /// The next slot to scan for clients. `None` once the scan is complete.
     list_from: Option<u32>,
     /// Clients with their slots, the newest first.
     listed: BinaryHeap<(ClientNumber, Slot)>,
@@ -28,7 +28,8 @@ impl Surplus {
         })
     }
 
-    /// Lists some more clients, or closes the newest. Returns whether there is more to do.
+    /// Scans some more slots or, once the scan is complete, closes the newest client. Returns
+    /// whether there is more to do.
     pub(super) fn go_on(&mut self, sessions: &mut Sessions) -> bool {
         if let Some(from) = self.list_from {
             let listed = &mut self.listed;
@@ -43,11 +44,12 @@ impl Surplus {
         if sessions.client_count() <= self.clients_max {
             return false;
         }
-        // Clients that connected after the list was made were admitted under the new limit.
+        // Clients that connected after the scan were admitted under the new limit, and may stay.
         let Some((number, slot)) = self.listed.pop() else {
             return false;
         };
         let client = sessions.slots.client_in(slot);
+        // The slot may have been reused since the scan.
         if let Some(client) = client.filter(|client| client.number() == number) {
             let id = client.id();
             sessions.close_over_connection_limit(id);

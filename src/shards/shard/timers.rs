@@ -10,7 +10,7 @@ use trunkline_base::ids::{ConnectionId, Slot};
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// Time, slot and `reuse` number.
+    /// Entries of deadline, slot and the slot's generation, earliest first.
     heap: BinaryHeap<Reverse<(Now, Slot, u32)>>,
     /// The time of each slot's current entry.
     set_for: Vec<Now>,

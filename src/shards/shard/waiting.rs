@@ -17,7 +17,9 @@ use trunkline_routing::lanes::Pause;
 pub(super) struct Waiting {
     /// Paused publishers, sorted by the end of their pause. Some may already have been resumed.
     paused: VecDeque<(Now, ConnectionId)>,
+    /// Sessions that are *behind*: they have more work, and only lack budget to continue.
     behind: VecDeque<ConnectionId>,
+    /// Ended sessions whose subscriptions are still being removed.
     ending: VecDeque<Session>,
     /// Connections that are in transit between this shard and another.
     pub(super) transit: Transit,
@@ -41,6 +43,8 @@ impl Waiting {
         !self.behind.is_empty() || !self.ending.is_empty()
     }
 
+    /// Queues an ended session for the removal of its subscriptions. A link that is still moving is
+    /// held until its move completes.
     pub(super) fn end_later(&mut self, session: Session) {
         self.ending.extend(self.transit.keep_ended(session));
     }
@@ -59,7 +63,8 @@ impl Sessions {
         };
         if pause == Pause::Lifted {
             if intake.is_held() {
-                // Queue the session instead of running it, since many holds may be lifted at once.
+                // Queue the session instead of running it, since many throttles may be lifted at
+                // once.
                 intake.resume();
                 intake.fall_behind();
                 self.enqueue(id);
@@ -84,7 +89,7 @@ impl Sessions {
         }
     }
 
-    /// Ends a publisher's pause, if a consumer requested it.
+    /// Ends a publisher's pause early, unless the publisher is being throttled.
     pub(super) fn resume(&mut self, id: ConnectionId) {
         let intake = self.intake(id);
         if intake.is_some_and(|intake| intake.paused_until().is_some() && !intake.is_held()) {
@@ -132,14 +137,15 @@ impl Sessions {
         };
         if let Some(intake) = self.intake(id) {
             intake.dequeue();
-            // A consumer may have requested a pause in the meantime. The session then resumes after
-            // that.
+            // A consumer may have requested a pause in the meantime. The session then resumes when
+            // that pause ends.
             if intake.is_behind() {
                 self.go_on(id);
             }
         }
     }
 
+    /// The flow control state of a session's input.
     pub(super) fn intake(&mut self, id: ConnectionId) -> Option<&mut Intake> {
         self.slots.get_mut(id)?.intake()
     }

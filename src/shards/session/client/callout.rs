@@ -66,8 +66,8 @@ impl Client {
             about["client_tls"] = without_empty(json!({
                 "version": secured.version,
                 "cipher": secured.cipher_suite,
-                // Send only the leaf: the client chooses the rest of its chain, so that proves
-                // nothing.
+                // Send only the leaf: the client chooses the rest of its chain, so those
+                // certificates prove nothing.
                 "verified_chains": secured.leaf.as_deref().map(|leaf| [[pem(leaf)]]),
             }));
         }

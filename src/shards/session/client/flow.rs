@@ -39,6 +39,7 @@ impl Client {
         let is_system = settings.system == Some(id);
         let before = self.throttle.take();
         self.throttle = settings.limiters.throttle(user, account, is_system, before);
+        // `device` is set for an MQTT client.
         if self.device.is_none() {
             let policy = settings.options.slow_consumers.of(user, account);
             self.may_lose |= policy != SlowPolicy::Close;
@@ -70,8 +71,8 @@ impl Client {
         }
     }
 
-    /// Charges the messages at the start of `bytes` to the rate limit. Returns `None` if all of
-    /// them may be published.
+    /// Charges the messages at the start of `bytes` to the rate limit. Returns where to cut the
+    /// input, or `None` if all of them may be published.
     #[inline(never)]
     pub(super) fn find_cut(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Option<Cut> {
         let limits = self.parse_limits(context);
@@ -102,6 +103,7 @@ impl Client {
             }
             at += len;
         }
+        // The scan limit is reached. Cut here, with only a short pause.
         Some(Cut {
             at,
             wait: Duration::ZERO,

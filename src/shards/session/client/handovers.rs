@@ -1,5 +1,6 @@
-//! Holds a client's message back during a planned leadership transfer of its stream. The message
-//! and all later input stay buffered, which preserves their order. *Off the hot path.*
+//! Holds a client's message back during a planned leadership transfer of its stream. The old leader
+//! announces the transfer by subscribing to a subject in the system account. The message and all
+//! later input stay buffered, which preserves their order. *Off the hot path.*
 
 use super::Client;
 use crate::session::role::Context;
@@ -17,11 +18,13 @@ impl Client {
             && (self.awaits_leader_since.is_some() || is_any_under_way(context))
     }
 
-    /// Returns whether the client was paused, and will retry the same message.
+    /// Returns `true` if the message to `subject` must wait for a new leader. The client is then
+    /// paused, and retries the same message later.
     pub(super) fn waits_for_leader(&mut self, subject: &[u8], context: &mut Context<'_>) -> bool {
         let since = self.awaits_leader_since;
         if since.is_some_and(|since| context.now.since(since) >= WAIT_MAX) {
-            // Give up, since a hung server's announcement lasts as long as its route.
+            // Stop waiting. Otherwise a hung server would block the client for as long as its
+            // route, and so its announcement, lasts.
             self.awaits_leader_since = since.filter(|_| is_any_under_way(context));
             return false;
         }

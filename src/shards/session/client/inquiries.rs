@@ -1,5 +1,6 @@
-//! Suspends a client with grants during a JetStream lookup for its next message. That message and
-//! all later input stay buffered, which preserves their order. *Control path.*
+//! Suspends a client with grants (rights on streams) while the metadata needed to authorize its
+//! next message is looked up in JetStream. That message and all later input stay buffered, which
+//! preserves their order. *Control path.*
 
 use super::Client;
 use crate::grants::Attempt;

@@ -1,6 +1,6 @@
 //! The login of a leaf node that dialled this server. It logs in like a client, but with a
-//! different `INFO` and `CONNECT`. Its session then becomes a link, which keeps the client to
-//! represent its user.
+//! different `INFO` and `CONNECT`. Its session then becomes a link, which keeps the `Client` value
+//! to represent the leaf node's user.
 //!
 //! ```text
 //! INFO with a nonce ─────────►      TLS before or after it
@@ -38,7 +38,7 @@ const NAME_BYTES_MAX: usize = 1024;
 /// What a leaf node has sent so far.
 #[derive(Debug, Default)]
 pub(super) struct LeafLogin {
-    /// `None` until it has sent an `INFO`.
+    /// The negotiated compression. `None` until the leaf node has sent an `INFO`.
     compression: Option<Compression>,
     connect: LeafConnect,
 }
@@ -90,6 +90,8 @@ impl Client {
         let settings = context.settings;
         let endpoint = &self.user.endpoint;
         let own = own_compression(settings);
+        // Advertise the negotiated mode once there is one. An `Auto` mode is advertised as
+        // configured, unless compression is off.
         let shown = agreed
             .filter(|agreed| *agreed == Compression::Off || !matches!(own, Compression::Auto(_)))
             .unwrap_or(own);
@@ -138,7 +140,7 @@ impl Client {
         }
     }
 
-    /// Checks the first letter of an operation before the `CONNECT`.
+    /// Checks the first byte of an operation before the `CONNECT`.
     pub(super) fn allow_before_leaf_connect(
         &self,
         letter: u8,
@@ -148,6 +150,7 @@ impl Client {
             .leaf
             .as_ref()
             .is_some_and(|it| it.compression.is_some());
+        // Only one `INFO` is allowed. A leading `-` starts an `-ERR`.
         match letter.eq_ignore_ascii_case(&b'i') && !has_had_info {
             true => Ok(()),
             false if letter == b'-' => {
@@ -171,6 +174,7 @@ impl Client {
         self.leaf.get_or_insert_default().compression = Some(agreed);
         if agreed != Compression::Off {
             let is_on = agreed != Compression::Uncompressed;
+            // Ask the shard to enable S2 on this connection.
             context.requests.framings.push((endpoint.id, is_on));
         }
         Ok(())
@@ -299,8 +303,8 @@ impl Client {
         self.login.ends
     }
 
-    /// Revalidates a link's login after a reload. If its permissions changed, it must reconnect,
-    /// since the remote server only learns them at login.
+    /// Revalidates a link's login after a reload. If its permissions changed, the link must
+    /// reconnect, since the remote server only learns the permissions at login.
     pub(in crate::session) fn confirm_leaf(
         &mut self,
         before: &Settings,

@@ -3,7 +3,8 @@
 //! Verifying a bcrypt hash, loading an account and an auth callout all take too long for a shard,
 //! and run asynchronously. Meanwhile the session handles nothing: it buffers what the client has
 //! already sent, the rest stays in the socket, and the authentication timeout keeps running. The
-//! result is evaluated against the directory and time at completion, not those of the `CONNECT`.
+//! result is evaluated against the directory (the configured users) and the time at completion, not
+//! those of the `CONNECT`.
 //!
 //! nats-server allows more than one `CONNECT`. A new one ends the previous user's subscriptions.
 
@@ -37,7 +38,7 @@ pub(super) struct Login {
     pub(super) deadline: Option<Now>,
     /// When a JWT that the client logged in with expires, and the close reason to use then.
     pub(super) ends: (Now, CloseReason),
-    /// The check in flight. The intake is closed while there is one.
+    /// The check in flight. No input is handled while there is one.
     check: Option<Box<PendingCheck>>,
 }
 
@@ -56,7 +57,7 @@ struct PendingCheck {
     awaited: Awaited,
     purpose: Purpose,
     fault_if_late: LoginFailure,
-    /// Dropping it cancels the check.
+    /// Dropping this handle cancels the check.
     _claimant: Arc<Claimant>,
 }
 
@@ -109,7 +110,8 @@ impl Client {
         }
         self.active_at = context.now;
         let endpoint = &mut self.user.endpoint;
-        // `CONNECT` answers the `INFO` that was sent when the connection began.
+        // `CONNECT` responds to the `INFO` that was sent when the connection began, so the elapsed
+        // time is one round trip.
         endpoint.round_trip = round_trip(endpoint.started_at, context.now);
         let options = &mut self.user.profile.options;
         if let Err(error) = options.merge(json) {
@@ -165,8 +167,9 @@ impl Client {
         Ok(())
     }
 
-    /// Whether a `CONNECT` must wait because the previous user has too many subscriptions to end in
-    /// one turn. If so, the session yields, and reparses the `CONNECT` when it resumes.
+    /// Whether a `CONNECT` must wait because the previous user has too many subscriptions to end
+    /// within the current work budget. If so, the session yields, and reparses the `CONNECT` when
+    /// it resumes.
     pub(super) fn must_unsubscribe_first(&mut self, context: &mut Context<'_>) -> bool {
         if self.login.stage != Stage::Connected {
             return false;
@@ -288,6 +291,7 @@ impl Client {
         let accepted = self.user.claim(context, |claim| {
             directory.accept(&grant, &delegation, claim)
         });
+        // `Err(Ok(_))` means that the granted account must be loaded first.
         match accepted.map_err(|refusal| account_to_load(refusal, search)) {
             Ok(identity) => self.proven(identity, purpose, context),
             Err(Ok(check)) => {
@@ -443,7 +447,7 @@ impl Client {
 
     /// Handles a first operation other than `CONNECT`, which is allowed if the configuration has a
     /// user for clients without credentials. The client passes the same checks as with an empty
-    /// `CONNECT`, and may have to wait for one.
+    /// `CONNECT`, and may have to wait for an asynchronous check.
     #[cold]
     pub(super) fn begin_without_connect(
         &mut self,

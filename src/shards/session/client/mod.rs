@@ -134,8 +134,8 @@ impl Client {
     }
 
     /// Starts the session and its timers. As in nats-server, the connection's age is that of its
-    /// socket. `CONNECT` may arrive with the end of the TLS handshake, so measuring from here would
-    /// not give a round-trip time.
+    /// socket. `CONNECT` may arrive with the end of the TLS handshake, so measuring from the start
+    /// of the session would not give a round-trip time.
     pub(super) fn begin(&mut self, context: &mut Context<'_>) {
         self.active_at = context.now;
         self.renew_flow_rules(context);
@@ -170,6 +170,7 @@ impl Client {
         self.user.expire_passes(context);
         while taken < bytes.len() {
             let left = &bytes[taken..];
+            // `CONNECT` is the only operation that starts with a `C`.
             if self.login.stage == Stage::Unauthorized && !left[0].eq_ignore_ascii_case(&b'c') {
                 self.begin_without_connect(left[0], context)?;
                 if !self.intake.is_open() {
@@ -177,9 +178,11 @@ impl Client {
                 }
                 limits = self.parse_limits(context);
             }
+            // The fast path: canonical messages, grouped if they differ only in their payloads.
             if let Some((uniform, len)) =
                 parser::next_uniform(left, &limits, &mut memo, takes_uniform_batches)
             {
+                // Try to route the following messages as one publish batch, with a single lookup.
                 if tries.is_due(&uniform, taken, len, bytes.len())
                     && takes_uniform_batches
                     && !sees_each
@@ -400,8 +403,9 @@ impl Client {
         let is_throttled = self.throttle.as_ref().is_some_and(|own| own.is_waiting());
         let is_waiting = self.intake.is_checking() || self.intake.is_inquiring();
         if is_waiting || self.intake.is_held() || is_throttled {
-            // The client's input is not being handled, and its first `PING` must be answered before
-            // it is sent one. Checks, holds and rate limit waits all end by themselves.
+            // Send no `PING` while the client's input is not being handled: the client must get the
+            // `PONG` for its own first `PING` before it gets a `PING`. Checks, throttling and rate
+            // limit waits all end by themselves.
             self.liveness.postpone_ping(now, interval);
             return Ok(());
         }
@@ -473,7 +477,8 @@ impl Ingest for Client {
         taken
     }
 
-    /// Reading from the socket is paused too, so little is buffered here.
+    /// Buffers input during a pause. Reading from the socket is paused too, so little accumulates
+    /// here.
     #[cold]
     fn buffer_while_paused(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
         if self.intake.is_checking() && self.carry.len() + bytes.len() > UNAUTHENTICATED_BYTES_MAX {

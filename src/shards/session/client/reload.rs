@@ -33,12 +33,12 @@ pub(super) struct Revision {
     hides_shown: bool,
 }
 
-/// Maximum number of subscriptions that are ended in sorted order. Sorting a million takes longer
-/// than a turn.
+/// Maximum number of subscriptions that are ended in sorted order. Sorting a million would block
+/// the shard for too long.
 const SORTED_MAX: usize = 4096;
 
 impl Client {
-    /// Applies the change from the settings `before` to those in the context.
+    /// Applies the change from `old_settings` to those in the context.
     pub(super) fn take_settings(
         &mut self,
         before: &Settings,
@@ -134,7 +134,7 @@ impl Client {
 
     /// Ends subscriptions that the new permissions forbid, checking at least one, and more as the
     /// budget allows. Returns whether the new permissions have taken effect. If not, the session
-    /// falls behind, and calls this again.
+    /// stops handling input, and calls this again when it resumes.
     pub(super) fn revise(&mut self, context: &mut Context<'_>) -> bool {
         let Some(mut revision) = self.revision.take() else {
             return true;

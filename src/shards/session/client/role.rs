@@ -66,7 +66,8 @@ impl Role for Client {
     fn open(&mut self, facts: HandshakeInfo, context: &mut Context<'_>) -> Handled {
         if let Some(introduction) = facts.introduction {
             self.user.endpoint.introduction = Some(introduction);
-            // Only now is it known how to name the client in the log.
+            // A WebSocket client is logged only now, because its name in the log depends on the
+            // upgrade request.
             self.log_connection_created(context);
         }
         if let Some(mut secured) = facts.secured {
@@ -75,6 +76,7 @@ impl Role for Client {
                 .directory(self.user.endpoint.kind)
                 .takes_tokens()
             {
+                // Nothing here will need the certificate's bytes, so free them.
                 secured.leaf = None;
             }
             let text = "TLS handshake complete";
@@ -219,7 +221,7 @@ impl Role for Client {
         subscriptions: &[SubscriptionId],
         context: &mut Context<'_>,
     ) {
-        // The client is no longer in its old shard's queue.
+        // The client is no longer in its old shard's queue of sessions to resume.
         self.intake.dequeue();
         self.user.arrive(id, subscriptions, context);
     }

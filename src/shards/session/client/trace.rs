@@ -47,7 +47,7 @@ pub(super) fn operation(endpoint: &Endpoint, op: &Op<'_>, context: &mut Context<
             sid,
             max: Some(max),
         } => format!("{} {max}", text(sid)),
-        // nats-server traces neither. Problems with them are logged as errors.
+        // nats-server traces neither `-ERR` nor `INFO`. Problems with them are logged as errors.
         Op::Err(_) | Op::Info(_) => return,
         Op::Ping | Op::Pong | Op::Ok => String::new(),
     };
@@ -140,6 +140,7 @@ fn redacted(json: &[u8]) -> String {
         shown.push_str(&rest[..end]);
         rest = &rest[end..];
         let blanks = rest.len() - rest.trim_start().len();
+        // Without a colon, this string is not a field name.
         if !rest[blanks..].starts_with(':') {
             continue;
         }

@@ -2,8 +2,9 @@
 //! `trunkline.redeliver_on_disconnect`. *Hot path* of such workers.
 //!
 //! Only the worker's server knows which connection received a message, and when that connection
-//! ends. It then responds on the worker's behalf. The consumer ignores a response for a message
-//! that was redelivered in the meantime.
+//! ends. When the connection ends, that server responds to each unacknowledged delivery on the
+//! worker's behalf, which triggers a redelivery. The consumer ignores a response for a message that
+//! was redelivered in the meantime.
 
 use super::Client;
 use crate::session::role::Context;
@@ -11,8 +12,8 @@ use std::collections::BTreeSet;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::delivery::{DISCONNECTED, is_ack};
 
-/// Maximum number of ack subjects per set. A worker that never acks loses its oldest subjects once
-/// both sets are full.
+/// Maximum number of ack subjects per set. When the newer set is full, it replaces the older one,
+/// whose subjects are forgotten.
 const SUBJECTS_A_SET: usize = 16 << 10;
 
 /// The ack subjects, in a newer and an older set. It is `None` while both would be empty.

@@ -19,7 +19,8 @@ use trunkline_protocols::events::{EventServer, Heading, LeafConnected, rfc3339};
 use trunkline_routing::account::Change;
 use trunkline_routing::router::Traffic;
 
-/// Published in the client's account, for that account's operator.
+/// The subject of the event for a rejected login. It is published in the client's account, for that
+/// account's operator.
 const REFUSED_IN_ACCOUNT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 
 /// Why a client disconnected, and the backlog of a slow consumer.
@@ -108,7 +109,7 @@ pub(super) fn report_account_change(
     });
 }
 
-/// Whether anyone in the system account subscribes to the connection count of `account`.
+/// Whether the system account has a subscriber for the connection count of `account`.
 fn is_count_wanted(account: AccountId, context: &mut Context<'_>) -> bool {
     let Some(system) = context.settings.system else {
         return false;

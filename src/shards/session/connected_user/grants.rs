@@ -1,9 +1,10 @@
-//! Enforces grants on a user's publishes. *Hot path* for such users: a subject with a pass costs
-//! one comparison, and everything else goes to [`crate::grants`].
+//! Enforces grants (rights on streams and buckets) on a user's publishes. *Hot path* for such
+//! users: a subject with a pass (a cached authorization) costs one comparison, and everything else
+//! goes to [`crate::grants`].
 //!
-//! Each message is examined twice. Before it is consumed from the client's input, the facts needed
-//! to authorize it are fetched from JetStream. It is then authorized where all other permissions
-//! are checked, after the mappings.
+//! Each message is examined twice. Before it is consumed from the client's input, the metadata
+//! needed to authorize it is fetched from JetStream. It is then authorized where all other
+//! permissions are checked, after the mappings.
 
 use super::ConnectedUser;
 use crate::grants::{Attempt, GrantDecision, Judge, Outlet, Refusal, Stop, api_of, without_domain};
@@ -175,7 +176,7 @@ impl ConnectedUser {
         Ok(GrantDecision::Route)
     }
 
-    /// Rejects, answers or rewrites messages that the grants do not allow unchanged. Returns
+    /// Rejects, responds to or rewrites messages that the grants do not allow unchanged. Returns
     /// whether it handled them.
     #[inline]
     pub(super) fn enforce_grants<const TRACED: bool>(
@@ -220,8 +221,8 @@ impl ConnectedUser {
         true
     }
 
-    /// Authorizes a message that can only be stored, such as a device's. Returns whether it is
-    /// allowed.
+    /// Authorizes a message that may be stored but must not be a JetStream request, such as an MQTT
+    /// client's. Returns whether it is allowed.
     pub(super) fn grants_allow(&mut self, attempt: Attempt<'_>, context: &mut Context<'_>) -> bool {
         let granted = self.granted.as_deref().expect("it has grants");
         !attempt.subject.starts_with(b"$JS.")
@@ -281,7 +282,7 @@ impl ConnectedUser {
         })
     }
 
-    /// Invalidates the cached facts that this request may change.
+    /// Invalidates the cached metadata that this request may change.
     fn forget_changed(&mut self, subject: &[u8], context: &mut Context<'_>) {
         let account = context.settings.accounts.get(self.account());
         let plain = account.and_then(|it| without_domain(subject, it));
@@ -310,7 +311,7 @@ impl ConnectedUser {
         let mut failure = failures::of_error(Outcome::RefusedRequest, &error);
         failure.reason = failure.reason.expected_if(error.code == 404);
         if is_forbidden {
-            // Use a fixed text, because the error's own names the subject.
+            // Use a fixed text, because the error's description contains the subject.
             failure.text = "the user lacks a grant".into();
         }
         let failure = failure

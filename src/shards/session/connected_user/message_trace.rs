@@ -73,7 +73,8 @@ impl ConnectedUser {
                     let mut one = one;
                     let mut shared = shared;
                     let mut tail = Vec::new();
-                    // Other servers read the destination from the header.
+                    // The destination was rewritten to the user's qualified inbox. Put it into the
+                    // header too, because other servers read it from there.
                     if user_inbox::is_qualified(&traced.destination) {
                         let block =
                             headers::with(message.headers(), DESTINATION, &traced.destination);
@@ -97,7 +98,7 @@ impl ConnectedUser {
     }
 
     /// Traces an oversized message, using the headers that arrived with its control line. The
-    /// connection is closed for it.
+    /// caller then closes the connection.
     #[cold]
     pub(in crate::session) fn trace_oversized(&mut self, bytes: &[u8], context: &mut Context<'_>) {
         let Some(feed) = memchr::memchr(b'\n', bytes) else {
@@ -240,7 +241,7 @@ fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
 fn destination_of(account: AccountId, context: &mut Context<'_>) -> Option<(Vec<u8>, bool)> {
     let account = context.settings.accounts.get(account)?;
     let trace = account.message_trace.as_ref()?;
-    // nats-server draws from 0 to 99 and compares with "less or equal".
+    // Match nats-server, which draws from 0 to 99 and compares with "less or equal".
     let sampled = trace.sampling >= 100 || context.router.draw(100) <= u32::from(trace.sampling);
     Some((trace.destination.clone().into_bytes(), sampled))
 }

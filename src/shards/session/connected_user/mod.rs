@@ -42,7 +42,7 @@ pub(crate) struct ConnectedUser {
     pub(super) endpoint: Endpoint,
     pub(super) profile: Profile,
     pub(super) member: Member,
-    /// `None` allows everything.
+    /// The user's permissions, with cached decisions. `None` allows everything.
     pub(super) granted: Option<Box<Granted>>,
 }
 
@@ -75,7 +75,8 @@ impl ConnectedUser {
             self.member.rules.keep_to(user);
         }
         self.reserve_stamp_bytes(settings);
-        // New imports and mappings may route subjects differently, so drop the passes.
+        // New imports and mappings may route subjects differently, so drop the passes (cached
+        // authorizations of subjects).
         if let Some(state) = self.granted.as_mut().and_then(|it| it.grants.as_mut()) {
             state.passes = Default::default();
         }
@@ -118,6 +119,7 @@ impl ConnectedUser {
         }
         self.reserve_stamp_bytes(context.settings);
         if self.member.is_counted {
+            // `true` reports a join, and `false` a departure.
             events::report_account_change(self, true, context);
         }
         Ok(())
@@ -166,7 +168,8 @@ impl ConnectedUser {
 
     /// Leaves the account and publishes the disconnect event, before the connection is closed.
     pub(super) fn leave(&mut self, ending: Ending<'_>, context: &mut Context<'_>) {
-        // A JWT's permissions are freed with their connection, and there may be thousands.
+        // A JWT's permissions are freed with their connection, and there may be thousands of them,
+        // so charge for that.
         if let (Some(_), Some(granted)) = (self.profile.token_user(), &self.granted) {
             let size = granted.permissions().size();
             context.router.charge(size * price::PERMISSION_FREED);
@@ -298,7 +301,7 @@ impl ConnectedUser {
         }
     }
 
-    /// Logs why the client is rejected. The client is not told the reason.
+    /// Logs why the client is rejected. The reason is not sent to the client.
     #[cold]
     pub(super) fn refuse(&self, refusal: Refusal, context: &mut Context<'_>) -> CloseReason {
         let reason = reason_of(&refusal);
@@ -348,7 +351,7 @@ impl ConnectedUser {
         context.router.charge(price::LOOK_UP + steps);
         let interest = &context.router.interest;
         // The subscription may have had its last delivery in the meantime, and its ID may have been
-        // reused. The new one cannot be this client's, which cannot subscribe at the moment.
+        // reused. A reused ID cannot belong to this client, because its input is not being handled.
         let is_own = |(_, slot)| slot == self.endpoint.id.slot;
         if !interest.subscriptions_in(id..id + 1).any(is_own) {
             return false;

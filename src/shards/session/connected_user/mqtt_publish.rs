@@ -1,4 +1,4 @@
-//! Publishing split into separate steps for MQTT, because the session store needs the mapped
+//! The steps of publishing as separate functions, for MQTT. The session store needs the mapped
 //! subject, and must only get allowed messages. *Hot path* of MQTT.
 
 use super::ConnectedUser;
@@ -92,7 +92,8 @@ impl ConnectedUser {
         Err(Withheld::Forbidden)
     }
 
-    /// Whether the user's grants, if it has any, allow such a message with this mapped subject.
+    /// Whether the user's grants, if it has any, allow a message with this mapped subject, reply
+    /// subject and headers.
     #[inline]
     pub(in crate::session) fn admits_envelope(
         &mut self,

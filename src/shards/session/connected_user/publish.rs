@@ -1,7 +1,8 @@
 //! The publish path of a client. *Hot path.*
 //!
 //! The order matches nats-server: the account's mappings, then the client's permissions, then the
-//! check for subjects and reply subjects that are reserved for the server.
+//! check for subjects and reply subjects that are reserved for the server. Messages arrive as
+//! uniform batches (consecutive messages that differ only in their payloads).
 
 use super::stamps::needs_no_stamp;
 use super::{ConnectedUser, is_reserved_reply};
@@ -144,6 +145,7 @@ impl ConnectedUser {
         }
     }
 
+    /// Checks the permissions and publishes. Any mapping has already been applied.
     #[inline]
     pub(super) fn publish_unmapped<const TRACED: bool>(
         &mut self,
@@ -206,7 +208,7 @@ impl ConnectedUser {
         }
     }
 
-    /// Describes this user to the router, with a temporary memo.
+    /// Describes this user to the router, with a temporary match cache.
     pub(super) fn publisher<'m>(&self, memo: &'m mut Memo, router: &Router) -> Publisher<'m> {
         let account = self.member.rules.account;
         let echo = self.profile.options.echo;
@@ -278,8 +280,8 @@ impl ConnectedUser {
     }
 
     /// Rejects subjects and reply subjects that are reserved for the server, and returns whether it
-    /// did. For measured responses and JetStream requests, passes on the publisher's identity
-    /// first.
+    /// did. For responses whose latency is measured, and for JetStream requests, passes on the
+    /// publisher's identity first.
     #[inline(never)]
     fn handle_special(&self, uniform: &UniformBatch<'_>, context: &mut Context<'_>) -> bool {
         let message = &uniform.first;

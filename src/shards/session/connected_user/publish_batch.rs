@@ -1,8 +1,8 @@
-//! Publishes a publish batch, such as a window of pipelined publishes or a worker's acks. *Hot
-//! path* of streams.
+//! Routes a *publish batch*: consecutive messages of one client, such as a window of pipelined
+//! publishes or a worker's acks. *Hot path* of streams.
 //!
 //! Invariant: a publish batch ends before any message for which `publish` would do more than route
-//! it. The router accepts no subject that is reserved for the server, or that requires the
+//! it. The router never batches a subject that is reserved for the server, or that requires the
 //! publisher's identity.
 
 use super::stamps::needs_no_stamp;
@@ -49,6 +49,7 @@ impl ConnectedUser {
         let mappings = account
             .filter(|_| rules.has_mappings)
             .map(|it| &it.mappings);
+        // Only plain permissions are checked here. The caller has already checked any grants.
         let mut granted = self.granted.as_deref_mut().filter(|it| it.grants.is_none());
         let is_pedantic = options.pedantic;
         let has_rules =

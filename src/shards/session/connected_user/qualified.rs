@@ -24,6 +24,7 @@ fn origin_missing_at(subject: &[u8]) -> Option<usize> {
     let is_short = |(prefix, dots): &(&[u8], usize)| {
         subject.starts_with(prefix) && count_dots(subject) == *dots
     };
+    // Each prefix with the number of dots in its short form, which has no domain and account.
     [(ACK, 8), (b"$JS.FC.", 4)]
         .into_iter()
         .find(is_short)
@@ -45,8 +46,9 @@ impl ConnectedUser {
             .qualified(subject)
     }
 
-    /// [`ConnectedUser::qualified_inbox`] for a reply subject. A service may forward a request with
-    /// its caller's inbox, if it could respond there itself.
+    /// [`ConnectedUser::qualified_inbox`] for a reply subject. Returns `None` for an inbox of
+    /// another user to which this user may respond, so that a service can forward a request with
+    /// its caller's inbox.
     pub(super) fn qualified_reply(
         &mut self,
         reply: &[u8],
@@ -121,6 +123,7 @@ impl ConnectedUser {
         }
         let mut payload = message.payload();
         let mut tail = Vec::new();
+        // Split the `+NXT` into a plain ack and a pull request.
         if pull.is_some() {
             let ack = Message::write(subject, b"", b"", b"+ACK", &mut tail);
             self.route(&UniformBatch::of_one(ack), None, context);
@@ -135,8 +138,8 @@ impl ConnectedUser {
         true
     }
 
-    /// Publishes a rewritten copy of the publish batch at the start of `bytes`, as far as its
-    /// messages have passes.
+    /// Publishes a rewritten copy of the publish batch at the start of `bytes`, up to the first
+    /// message without a pass (a cached authorization).
     pub(super) fn publish_qualified_batch(
         &mut self,
         bytes: &[u8],
@@ -146,6 +149,7 @@ impl ConnectedUser {
         let granted = self.granted.as_deref().expect("it has grants");
         let state = granted.grants.as_deref().expect("it has grants");
         let mut copy = Vec::with_capacity(2 * PUBLISH_BATCH_BYTES);
+        // For each message: where it ends in `copy`, and where it ends in `bytes`.
         let mut ends = Vec::new();
         let mut start = 0;
         for (message, place) in PublishBatchReader::new(bytes, ClientVerbs, limits) {

@@ -14,7 +14,7 @@ use trunkline_protocols::protocol::sender;
 
 /// Whether only JetStream reads this message, and it has no headers that could be mistaken for a
 /// stamp. This keeps acks and pulls on their fast paths. Other `$JS.` subjects can end up in a
-/// stream, such as a key with a domain.
+/// stream, such as a key-value put with a domain prefix.
 #[inline]
 pub(in crate::session) fn needs_no_stamp(message: &Message<'_>) -> bool {
     const NEVER_STORED: [&[u8]; 4] = [b"$JS.ACK.", b"$JS.API.", b"$JS.FC.", b"$JS.SNAPSHOT."];
@@ -42,7 +42,8 @@ impl ConnectedUser {
             .leafnodes
             .as_ref()
             .and_then(|it| it.auth.as_ref());
-        // A list of connection types must include this one, or the login would have failed.
+        // If the user has a list of allowed connection types, it includes the leaf node type, or
+        // the login would have failed.
         let is_listed = match self.profile.token_user() {
             Some(user) => user.has_connection_types,
             None => (settings.directory(self.endpoint.kind))

@@ -15,7 +15,8 @@ use trunkline_routing::router::Sender;
 use trunkline_routing::services::Requester;
 
 impl ConnectedUser {
-    /// Describes this client to the streams, if they will report its request to `subject`.
+    /// Describes this client to the streams, if its request to `subject` will appear in their
+    /// history or in an audit advisory.
     pub(super) fn identify_requester(&self, subject: &[u8], context: &mut Context<'_>) {
         let account = self.member.rules.account;
         let router = &mut *context.router;

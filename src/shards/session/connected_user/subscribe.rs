@@ -32,6 +32,8 @@ impl ConnectedUser {
         subscriptions.end_if_spent(subscribe.sid, &self.endpoint, context);
         let mut added = self.try_subscribe(subscribe, context);
         let subscriptions = &mut self.member.subscriptions;
+        // Subscriptions that have had their last delivery may still count against a limit. End
+        // them, and retry.
         if added.is_err() && subscriptions.end_all_spent(&self.endpoint, context) {
             added = self.try_subscribe(subscribe, context);
         }
@@ -86,8 +88,9 @@ impl ConnectedUser {
         )
     }
 
-    /// Moves a subscription to its inbox's new name, when the user gains its first `grants` or
-    /// loses its last.
+    /// Resubscribes an inbox subscription when the user gains its first `grants` or loses its last.
+    /// The inboxes of a user with grants are qualified with the user's name, so their subjects
+    /// change.
     pub(super) fn rename_inbox(
         &mut self,
         id: SubscriptionId,

@@ -21,8 +21,9 @@ impl JetStreamSession {
         self.intake.fall_behind();
     }
 
-    /// Tells all shards which replicas were added or removed here. Each shard learns of an incoming
-    /// stream before it switches, so all frames for the old shard arrive before the stream leaves.
+    /// Notifies all shards of which replicas were added or removed here. When a stream moves, each
+    /// shard learns of the new location before it switches its traffic there. So all frames for the
+    /// old shard arrive before the stream leaves that shard.
     #[inline]
     pub(super) fn announce_replica_placement(&mut self, context: &mut Context<'_>) {
         while let Some((stream, is_here)) = self.jetstream.poll_placed() {
@@ -33,6 +34,8 @@ impl JetStreamSession {
     #[inline]
     pub(super) fn send_frames(&mut self, context: &mut Context<'_>) {
         while let Some((peer, to, frame)) = self.jetstream.poll_frame() {
+            // Without a replica link to that server, the frame comes back, and takes the route
+            // instead.
             let routed = ReplicaLinks::send(peer, to, frame, context);
             if let Some(bytes) = routed.and_then(|frame| frame.write()) {
                 let subject = frame_subject(peer, to);

@@ -1,14 +1,15 @@
 //! Runs an account's JetStream on one shard as a session, which subscribes and publishes in the
 //! account like a client. *Hot path* for stream messages.
 //!
-//! It has a port instead of a socket. The shard notifies it of new messages ([`Role::take_in`]),
-//! and resumes it like any session that is behind ([`Role::resume`]).
+//! It has a port (an in-memory queue with subscriptions) instead of a socket. The shard notifies it
+//! of new messages ([`Role::handle_sink_ready`]), and resumes it like any session that is behind
+//! ([`Role::resume`]).
 //!
 //! It is not a client: it has no limits, no pings and no row in the monitor, and lame duck mode
 //! does not close it. A slow receiver of its messages pauses it, like any publisher.
 //!
-//! If a reload disables JetStream for the account, the session is suspended (it *rests*): it ends
-//! its subscriptions, but keeps its streams. Another reload resumes it where it left off.
+//! If a reload disables JetStream for the account, the session is suspended: it ends its
+//! subscriptions, but keeps its streams. Another reload resumes it where it left off.
 //!
 //! Invariant: subscriptions are added before messages are sent, so a response never overtakes the
 //! effects of its request.
@@ -61,8 +62,8 @@ pub struct JetStreamSession {
     jetstream: JetStreamAccount,
     port: Port,
     intake: Intake,
-    /// Host messages from other shards, each with the port mark of the NATS messages that preceded
-    /// it.
+    /// Host messages (internal values that the parts of JetStream send each other) from other
+    /// shards. Each has the number of NATS messages that the port had received before it.
     host_messages: VecDeque<(u64, HostMessage)>,
     /// The deadline that was reported to the shard.
     wakes_at: Now,
@@ -87,8 +88,10 @@ impl Receiver for Streams<'_> {
             taking: Some((arrival, context.services)),
         };
         let mut step = None;
+        // `is_rejected` means that the queue was full, and the payload was discarded.
         match (arrival.trace, arrival.is_refused) {
-            // No permission was checked for the subject of a message sent by a stream.
+            // A message sent by a stream may be stored, but not executed as a request, because no
+            // permission was checked for its subject.
             _ if arrival.sender.origin() == Origin::Stream && !jetstream.is_for_messages(id) => {
                 clients.router.counters.dropped_no_interest += 1;
                 let mut failure = failures::misaddressed(message.subject.as_bytes());
@@ -344,10 +347,10 @@ impl JetStreamSession {
         }
     }
 
-    /// Runs the streams, as far as the budget and the lanes allow.
+    /// Runs the streams, as far as the budget and the queues to other shards allow.
     fn work(&mut self, context: &mut Context<'_>) {
         if self.port.is_resting() {
-            // An account purge continues.
+            // Even while suspended, apply the outputs, so that an account purge continues.
             let port = &mut self.port;
             let own = (self.account, self.endpoint.id.slot);
             self.jetstream

@@ -2,8 +2,9 @@
 //!
 //! This uses the protocol for moving connections (`shard::connection_move`, which has the proof),
 //! applied to some of a session's subscriptions. The new shard subscribes, and sends a [`Switch`]
-//! to all others, each of which forwards it to the old and the new shard. On each lane, messages
-//! before the `Switch` are for the old shard, and those after it for the new one.
+//! to all other shards. Each of them forwards it to the old and the new shard. On each lane (the
+//! queue from one shard to another), messages before the `Switch` are for the old shard, and those
+//! after it for the new one.
 
 use super::JetStreamSession;
 use crate::session::port::Port;
@@ -15,7 +16,8 @@ use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::router::{Router, SinkGate};
 
-/// Marks the point from which the messages of shard `by` for a stream go to the stream's new shard.
+/// Marks the point from which the messages of shard `sender` for a stream go to the stream's new
+/// shard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Switch {
     pub(crate) stream: StreamId,
@@ -24,7 +26,7 @@ pub(crate) struct Switch {
     pub(crate) by: ShardId,
 }
 
-/// Adds or removes a gate, as requested by a stream's host.
+/// Adds or removes a gate, which admits a stream's messages from some source shards only.
 pub(super) fn change_gate(
     change: Gate,
     port: &Port,
@@ -53,6 +55,7 @@ pub(super) fn change_gate(
             mut interests,
             from,
         } => {
+            // The new shard's queue group members have no gate.
             interests.retain(|id| !port.is_shared(*id));
             let to = router.lanes.shard();
             let mut lets_in = ShardSet::EMPTY;

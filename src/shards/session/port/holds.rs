@@ -3,16 +3,16 @@
 //! stream.*
 //!
 //! A stream ingests each message immediately, which preserves the order of messages and requests.
-//! Clients are held at a high-water mark below the limit at which the stream rejects messages. The
-//! gap leaves capacity for messages in flight, and for publishers that cannot be held: other
-//! streams, and the server itself.
+//! Clients are throttled at a high-water mark below the limit at which the stream rejects messages.
+//! The gap leaves capacity for messages in flight, and for publishers that cannot be throttled:
+//! other streams, and the server itself.
 //!
-//! Clients of other servers in a cluster are held by those servers (`remote_holds`).
+//! Clients of other servers in a cluster are throttled by those servers (`remote_throttles`).
 //!
 //! Invariants
-//! - A hold expires unless it is renewed, so no client is forgotten.
-//! - A stream holds clients only while it drains. After [`STUCK_AFTER`] without progress, they are
-//!   released, and get errors once the stream reaches its limit.
+//! - A throttle expires unless it is renewed, so no client stays paused forever.
+//! - A stream throttles clients only while it drains. After [`STALL_TIMEOUT`] without progress,
+//!   they are released, and get errors once the stream reaches its limit.
 
 use super::Receiver;
 use super::remote_holds::Due;
@@ -27,7 +27,7 @@ use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Feeders, Origin, Sender, SinkBatch, SinkMessage};
 
-/// The high-water mark of pending bytes per stream, above which its publishers are held, while
+/// The high-water mark of pending bytes per stream, above which its publishers are throttled, while
 /// memory is plentiful.
 const MARK_BYTES: u64 = 16 << 20;
 
@@ -37,7 +37,7 @@ const CROWDED_MARK_BYTES: u64 = 32 << 10;
 
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 
-/// The renewal interval of a hold. Far less than the duration of [`Pause::Held`].
+/// The renewal interval of a throttle. Far less than the duration of [`Pause::Held`].
 const RENEW_EVERY: Duration = Duration::from_millis(250);
 
 /// Interval between releasing groups of clients, so that they do not refill the stream all at once.
@@ -47,7 +47,7 @@ const RELEASE_EVERY: Duration = Duration::from_millis(1);
 /// The release interval for clients of other servers, whose messages take longer to arrive.
 const FAR_RELEASE_EVERY: Duration = Duration::from_millis(10);
 
-/// How long a stream must have kept up before the hold on other servers is lifted.
+/// How long a stream must have kept up before the throttle on other servers is lifted.
 const FAR_LIFT_AFTER: Duration = Duration::from_millis(100);
 
 /// Consecutive messages of one publisher for one subscription.
@@ -75,7 +75,7 @@ struct Behind {
     is_stuck: bool,
     renew_at: Now,
     release_at: Now,
-    /// Set while other servers hold their clients for this stream.
+    /// Set while other servers throttle their clients for this stream.
     far: Option<Far>,
 }
 
@@ -85,21 +85,21 @@ struct Far {
     caught_up_at: Option<Now>,
 }
 
-/// Whether a message came from another server that can hold its publisher.
+/// Whether a message came from another server that can throttle its publisher.
 #[inline]
 pub(super) fn is_remote_publisher(sender: Sender, context: &Context<'_>) -> bool {
     sender.origin() == Origin::Link && context.settings.options.cluster.is_some()
 }
 
 impl Holds {
-    /// Whether the stream has given up holding its publishers.
+    /// Whether the stream has given up throttling its publishers.
     #[inline]
     pub(super) fn is_stuck(&self, id: InterestId) -> bool {
         self.behind.get(&id).is_some_and(|behind| behind.is_stuck)
     }
 
-    /// Holds the publishers of the `taken` messages if their stream is behind. The messages must
-    /// all be for the subscription `id`.
+    /// Throttles the publishers of the messages in `range` if their stream is behind. The messages
+    /// must all be for the subscription `id`.
     #[inline]
     pub(super) fn note(
         &mut self,
@@ -150,7 +150,7 @@ impl Holds {
         }
     }
 
-    /// Lifts and renews holds. Returns when this is next due, unless a stream drains earlier.
+    /// Lifts and renews throttles. Returns when this is next due, unless a stream drains earlier.
     pub(super) fn review(&mut self, receiver: &impl Receiver, context: &mut Context<'_>) -> Now {
         if self.behind.is_empty() {
             return Now::NEVER;
@@ -171,7 +171,8 @@ impl Holds {
                 behind.feeders.release(room.max(1), lift);
                 behind.release_at = now.after(RELEASE_EVERY);
             }
-            // Other servers count the bytes of the messages themselves.
+            // Other servers count plain message bytes, so divide by the pending bytes that each
+            // such byte adds.
             let room = has_caught_up.then(|| (mark - behind.waiting) / receiver.weight(*id));
             next = next.min(behind.update_remote_hold(room, now, |credit| {
                 self.notices.push((*id, credit));
@@ -201,8 +202,9 @@ impl Holds {
 }
 
 impl Behind {
-    /// Sends any due notice to other servers. `room` is the stream's free capacity if it has caught
-    /// up. Returns when this is next due.
+    /// Sends any due notice to other servers. `capacity` is the stream's free capacity if it has
+    /// caught up. `notify` gets the publishers' credit in bytes, or `None` to lift the throttle.
+    /// Returns when this is next due.
     fn update_remote_hold(
         &mut self,
         room: Option<u64>,

@@ -1,4 +1,5 @@
-//! Message batches in a sink: runs of consecutive messages for the same subscription. *Hot path.*
+//! Message batches in a sink (the input queue of a session without a socket): runs of consecutive
+//! messages for the same subscription. *Hot path.*
 //!
 //! A message batch ends before a message that is traced or rejected, and before one whose publisher
 //! is of another kind. Several clients can share a message batch, so even clients that wait for
@@ -8,8 +9,8 @@ use trunkline_base::budget::price;
 use trunkline_jetstream::stream::{MessageBatch, Publication};
 use trunkline_routing::router::SinkBatch;
 
-/// Maximum number of messages in a message batch. They take about 30 µs, by which a budget may be
-/// overdrawn.
+/// Maximum number of messages in a message batch. A full batch takes about 30 µs, and the work
+/// budget may be exceeded by that much.
 const RUN_MESSAGES_MAX: usize = 256;
 
 /// An iterator over the messages that may follow the first one of a message batch.

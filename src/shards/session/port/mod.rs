@@ -1,14 +1,15 @@
 //! A port, which replaces the socket in a session that hosts streams. *Hot path* for stream
 //! messages.
 //!
-//! A port subscribes and publishes in one account. Messages arrive through its sink, each with its
-//! subscription's ID and its origin.
+//! A port subscribes and publishes in one account. Messages arrive through its sink (an in-memory
+//! input queue), each with its subscription's ID and its origin.
 //!
 //! Invariants
 //! - The receiver gets the messages in arrival order, and none waits here for a stream. A stream
 //!   whose disk is behind therefore blocks no request and no other stream. Its own publishers are
-//!   paused instead (`holds`).
-//! - No response or delivery can become a JetStream request. Only [`Port::ask`] sends those.
+//!   paused instead (`throttles`).
+//! - No response or delivery can become a JetStream request. Only [`Port::send_outbound`] sends
+//!   those.
 //! - Only the MQTT session store itself publishes to the subjects of session stores and their
 //!   agents.
 
@@ -63,7 +64,7 @@ pub(super) struct Port {
     tail: Vec<u8>,
 }
 
-/// The kinds of [`InterestChange`] that begin a subscription.
+/// The kinds of [`InterestChange`] that start a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Own,
@@ -87,7 +88,7 @@ pub(super) struct Arrival<'a> {
     pub(super) sender: Sender,
     /// The message came from another account through a service import.
     pub(super) is_imported: bool,
-    /// The publisher is held if the stream is behind.
+    /// Whether the publisher would be throttled if the stream fell behind.
     pub(super) is_paced: bool,
     pub(super) trace: Option<StreamTicket>,
     /// There was no capacity for the headers and payload. The publisher gets an error.
@@ -141,7 +142,8 @@ impl Port {
     }
 
     /// Passes received messages to the receiver: at least one, and more as the budget allows.
-    /// Returns whether any remain, in which case the session must call again unprompted.
+    /// Returns whether any remain, in which case the session must call again without waiting for a
+    /// notification.
     pub(super) fn read(&mut self, receiver: &mut impl Receiver, context: &mut Context<'_>) -> bool {
         let slot = self.id.slot;
         let mut may_go_on = true;
@@ -181,7 +183,7 @@ impl Port {
         }
     }
 
-    /// Returns a mark that covers all messages received so far.
+    /// Returns a position that covers all messages received so far.
     pub(super) fn mark(&self, context: &Context<'_>) -> u64 {
         context.router.outboxes.arrived_at_sink(self.id.slot)
     }
@@ -201,8 +203,8 @@ impl Port {
         next
     }
 
-    /// Publishes a message of a feed or a transfer. A request to an origin is published as the
-    /// server.
+    /// Publishes a message for a mirror, a source or a transfer. A request to an origin (the stream
+    /// that is copied from) is published as the server.
     pub(super) fn ask(&mut self, ask: &OutboundMessage, context: &mut Context<'_>) {
         let reply = ask.reply.as_bytes();
         let headers = ask.headers.as_bytes();
@@ -410,9 +412,9 @@ fn give<'a>(
     context.router.charge(rest.price());
 }
 
-/// Whether JetStream would treat the subject as a request, an ack or a flow control response.
-/// Clients choose where responses and deliveries go, and the system services cannot see a message's
-/// origin.
+/// Whether JetStream would treat the subject as a request, an ack or a flow control response. A
+/// port must not send to such subjects, because clients choose where responses and deliveries go,
+/// and the system services cannot see a message's origin.
 #[inline]
 pub(super) fn is_reserved(subject: &[u8]) -> bool {
     subject.starts_with(b"$JS.") && (is_for_jetstream(subject) || subject.starts_with(b"$JS.FC."))

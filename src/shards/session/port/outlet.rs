@@ -1,4 +1,5 @@
-//! Publishes the outgoing messages of the streams behind a port. *Hot path.*
+//! Publishes the outgoing messages of the streams behind a port (the socket replacement of a
+//! JetStream session). *Hot path.*
 
 use super::{Port, is_for_session_stores, is_reserved};
 use crate::session::client::mqtt::agent::is_api_response_subject;
@@ -58,6 +59,8 @@ impl Outlet for PortOutlet<'_, '_> {
         };
         router.charge(price::OPERATION + (tail.headers.len() + tail.payload.len()) / price::COPIED);
         let subjects = (to, message.shown);
+        // The delivery batch looks each inbox's recipient up once. `None` means that it cannot
+        // handle this message.
         match router.publish_in_delivery_batch(&mut self.batch, subjects, &tail, &mut port.memo) {
             Some(is_delivered) => is_delivered,
             None => self.publish(message),

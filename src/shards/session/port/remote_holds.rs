@@ -1,10 +1,11 @@
-//! The notices by which a stream holds publishers on other servers. *Control path.*
+//! The notices by which a stream throttles publishers on other servers. *Control path.*
 //!
 //! ```text
-//! account | pattern | 0 to end the hold, or 1 + the bytes that the publishers may send
+//! account | pattern | 0 to end the throttle, or 1 + the bytes that the publishers may send
 //! ```
 //!
-//! They are sent through the system account to each coordinator. Earlier versions do not subscribe.
+//! They are sent through the system account to the cluster coordinator of each server. Earlier
+//! versions of Trunkline do not subscribe to them.
 
 use super::Port;
 use crate::session::role::Context;
@@ -15,7 +16,8 @@ use trunkline_routing::router::HoldNotice;
 
 const SUBJECT: &str = "$NRG.TL.hold";
 
-/// The ID of a coordinator's subscription to the notices. Its other IDs start above it.
+/// The ID of a coordinator's subscription to the notices. The coordinator's other subscriptions
+/// have higher IDs.
 pub(in crate::session) const HOLDS: InterestId = InterestId(0);
 
 /// A stream's subscription, and the credit for its [`HoldNotice`].
@@ -28,7 +30,7 @@ impl Port {
         self.change_interest(&InterestChange::AddInSystem { id, pattern }, context);
     }
 
-    /// Sends a notice. If the subscription has ended, its hold is left to expire.
+    /// Sends a notice. If the subscription has ended, its throttle is left to expire.
     #[cold]
     pub(super) fn send_hold(&mut self, (id, credit): Due, context: &mut Context<'_>) {
         let sid = id.0.to_string();

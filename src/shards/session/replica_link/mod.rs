@@ -1,14 +1,14 @@
 //! The session of a replica link, which carries streams' Raft frames between this shard and one
 //! shard of another server. *Hot path.*
 //!
-//! Streams of any account write to the link during their own steps, so its `Channel` lives in the
-//! shard's [`ReplicaLinks`]. The session only reads, pings and closes.
+//! Streams of any account write to the link during their own steps, so the link's `Channel` lives
+//! in the shard's [`ReplicaLinks`]. The session only reads, pings and closes.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `table` | a shard's links, and the choice of path for each frame |
-//! | `places` | which shard hosts which stream, here and on other servers |
-//! | `watch` | detects a link that the network has silently dropped |
+//! | `placements` | which shard hosts which stream, here and on other servers |
+//! | `watchdog` | detects a link that the network has silently dropped |
 //!
 //! The router is unaware of these links, and the monitor does not list them.
 
@@ -165,6 +165,8 @@ impl Role for ReplicaLink {
         if self.unheard > settings.ping_max {
             return Err(CloseReason::StaleConnection);
         }
+        // Ping only a link that has been silent for a whole interval, unless `ping_max` allows no
+        // silent interval.
         if self.unheard > 0 || settings.ping_max == 0 {
             let links = &mut context.requests.replica_links;
             links.ping(self.endpoint.id, &mut context.router.outboxes);

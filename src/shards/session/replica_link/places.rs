@@ -1,7 +1,7 @@
 //! Tracks which shard hosts the replica of each stream. *Hot path: the lookups.*
 //!
-//! Each shard knows all streams of its own server. It assumes that another server hosts a stream on
-//! the shard with the same number as itself, unless that server has said otherwise.
+//! Each shard knows all streams of its own server. For another server, shard N assumes that its
+//! streams are on that server's shard N too, unless that server has reported otherwise.
 //!
 //! Invariant: all entries about other servers concern streams of this shard.
 
@@ -10,7 +10,8 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_consensus::link::Address;
 use trunkline_consensus::{Frame, Peer};
 
-/// A host message between the replica links of two shards, sent with the stream's account.
+/// A message between the replica link tables of two shards of this server. It is sent together with
+/// the stream's account.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are frames")]
 pub(crate) enum ReplicaLinkMessage {
@@ -25,10 +26,11 @@ pub(crate) enum ReplicaLinkMessage {
 
 #[derive(Debug, Default)]
 pub(super) struct Places {
+    /// The account and shard of each stream on this server.
     own: BTreeMap<u64, (AccountId, ShardId)>,
     /// The shard that a remote server has reported, by stream and server.
     named: BTreeMap<(u64, Peer), ShardId>,
-    /// The number and link of the last Raft snapshot, by stream and server. `None` means the route.
+    /// The ID and link of the last Raft snapshot, by stream and server. `None` means the route.
     copies: BTreeMap<(u64, Peer), (u64, Option<ConnectionId>)>,
 }
 
@@ -55,7 +57,7 @@ impl Places {
         self.named.get(&(stream, peer)).copied()
     }
 
-    /// Records that another server hosts a stream on shard `theirs`. `here` is this shard.
+    /// Records that another server hosts a stream on `remote_shard`. `local_shard` is this shard.
     pub(super) fn hear(&mut self, peer: Peer, stream: u64, theirs: ShardId, here: ShardId) {
         if self.of(stream).is_some_and(|(_, shard)| shard == here) {
             self.named.insert((stream, peer), theirs);
@@ -67,8 +69,8 @@ impl Places {
         self.named.retain(|(_, other), _| *other != peer);
     }
 
-    /// The link for a Raft snapshot, which is fixed by its first chunk because chunks must stay in
-    /// order.
+    /// The link for a chunk of a Raft snapshot. All chunks take the link of the first one, because
+    /// they must stay in order.
     pub(super) fn link_for_snapshot(
         &mut self,
         stream: u64,

@@ -69,12 +69,12 @@ struct Missing {
     ask_at: Now,
 }
 
-/// Bounds of the backoff between requests for a link, which equals the time that it has been
-/// missing.
+/// Bounds of the backoff between requests for a link, within which the backoff equals the time for
+/// which the link has been missing.
 const ASK_PAUSE_MIN: Duration = Duration::from_millis(250);
 const ASK_PAUSE_MAX: Duration = Duration::from_secs(4);
-/// A Raft snapshot stays on its initial path, so none starts for this long, while the link may be
-/// about to open.
+/// How long Raft snapshots are delayed while a missing link may be about to open. A snapshot stays
+/// on the path on which it starts.
 const SNAPSHOT_LINK_WAIT: Duration = Duration::from_millis(300);
 
 impl ReplicaLinks {
@@ -104,7 +104,8 @@ impl ReplicaLinks {
                 let news = LinkEvent::ReplicaLinkWanted(peer.0, [here, wanted]);
                 context.requests.links.push((ClientNumber(0), news));
             }
-            // The leader repeats its offer.
+            // Drop the snapshot handshake while the link may be about to open. The leader repeats
+            // its offer.
             if let Body::Snapshot(_, SnapshotStep::Offer { .. } | SnapshotStep::Accept { .. }) =
                 frame.body
                 && waited < SNAPSHOT_LINK_WAIT
@@ -136,7 +137,7 @@ impl ReplicaLinks {
         None
     }
 
-    /// Tells all shards that a stream's replica was added to or removed from this one.
+    /// Notifies all shards that a stream's replica was added to or removed from this one.
     pub(in crate::session) fn place(
         account: AccountId,
         stream: u64,
@@ -206,7 +207,8 @@ impl ReplicaLinks {
                             let news = Box::new(ReplicaLinkMessage::Frame(to, frame));
                             router.lanes.send_host_message(shard, account, news);
                         }
-                        // The local meta group does not know the stream yet. Its leader will retry.
+                        // The local meta group does not know the stream yet. Drop the frame: the
+                        // stream's leader will retry.
                         None => {}
                     }
                 }

@@ -1,5 +1,5 @@
 //! Detects a replica link that the network has silently dropped, while its server is still
-//! reachable on other links. *Hot path: `Timer::note_frame`.*
+//! reachable on other links. *Hot path: `Timer::record_frame_sent`.*
 //!
 //! Silence is measured in checks that actually ran, so a pause of this server adds nothing. The
 //! count restarts while the remote server's heartbeats are late, and when a backlog makes progress.
@@ -30,8 +30,8 @@ pub(super) struct Timer {
     has_sent: Cell<bool>,
 }
 
-/// The silences after which a link is abandoned: `unreachable` if the kernel's transmissions go
-/// unacknowledged, and `silent` in any case.
+/// The durations of silence after which a link is abandoned: `unreachable` if the kernel's
+/// transmissions go unacknowledged, and `silent` in any case.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
     pub(super) unreachable: Duration,
@@ -47,7 +47,8 @@ pub(super) enum Finding {
 }
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A paused server's heartbeats become late well before this, so its link is not abandoned.
+/// The lower bound on the `silent` timeout. A paused server's heartbeats become late well before
+/// this, so its link is not abandoned.
 const SILENCE_MIN: Duration = PeerLiveness::LATE_AFTER.saturating_mul(2);
 
 impl Timer {
@@ -84,12 +85,13 @@ impl Watch {
 
     pub(super) fn note_send_queue(&mut self, queue: SendQueue) {
         let before = self.send_queue.replace(queue);
+        // A backlog is draining, so the link works even though nothing has been received.
         if before.is_some_and(|it| it.unsent > 0 && queue.acked > it.acked) {
             self.silence = Duration::ZERO;
         }
     }
 
-    /// Runs one check. `is_late` says whether the remote server's heartbeats are late.
+    /// Runs one check. `are_heartbeats_late` refers to the remote server's heartbeats.
     pub(super) fn look(&mut self, is_late: bool, timeouts: Timeouts, now: Now) -> Finding {
         let has_sent = self.timer.has_sent.take();
         let next = now.after(LOOK_EVERY);

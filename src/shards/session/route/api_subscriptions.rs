@@ -1,7 +1,7 @@
 //! The subscriptions by which another server receives JetStream API requests. *Control path.*
 //!
-//! A server with JetStream handles its clients' requests itself, and so sets these subscriptions
-//! aside. They only apply while a reload has disabled its JetStream.
+//! A server with JetStream handles its clients' requests itself, and so only records these
+//! subscriptions, without applying them. They apply only while a reload has disabled its JetStream.
 
 use super::Route;
 use crate::session::role::Context;
@@ -14,8 +14,8 @@ const ACCOUNTS_MAX: usize = 1 << 16;
 const PATTERNS_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 512;
 
-/// The set-aside subscriptions, in which every account has every pattern. A route keeps a separate
-/// set for the system account.
+/// The deferred subscriptions. Accounts and patterns are stored separately, and every account is
+/// taken to have every pattern. A route keeps a separate set for the system account.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fronts {
     accounts: BTreeSet<Box<[u8]>>,
@@ -23,8 +23,8 @@ pub(super) struct Fronts {
 }
 
 impl Route {
-    /// Records the subscription if it is for the JetStream API. Returns whether it is, and must be
-    /// ignored for now.
+    /// Records the subscription if it is for the JetStream API. Returns `true` if the caller must
+    /// ignore the subscription for now.
     pub(super) fn sets_aside(&mut self, announced: &Announced<'_>, context: &Context<'_>) -> bool {
         let settings = context.settings;
         let terms = &settings.links(&self.facts).terms;
@@ -47,7 +47,7 @@ impl Route {
         settings.options.is_replicated()
     }
 
-    /// Applies or withdraws the set-aside subscriptions after a reload has disabled or enabled
+    /// Applies or withdraws the deferred subscriptions after a reload has disabled or enabled
     /// JetStream.
     pub(super) fn reapply_api_subscriptions(&mut self, context: &mut Context<'_>) {
         let all = self.fronts.clone();

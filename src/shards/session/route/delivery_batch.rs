@@ -1,8 +1,8 @@
 //! Batches a route's consecutive messages for one client: JetStream deliveries and replies. *Hot
 //! path* in a cluster.
 //!
-//! Invariant: a route's delivery batch ends with the input being handled, and at every operation
-//! that is not a message, because interest may change then.
+//! Invariant: a route's delivery batch ends when the current input has been handled, and at every
+//! operation that is not a message, because interest may change then.
 
 use super::Route;
 use trunkline_base::ids::AccountId;
@@ -41,7 +41,7 @@ impl Route {
     }
 }
 
-/// Whether a uniform batch is one small reply. A large one is better sent from its receive buffer.
+/// Whether `uniform` is a single small reply. A large reply is better sent from its receive buffer.
 #[inline]
 pub(super) fn is_small_reply(uniform: &UniformBatch<'_>) -> bool {
     let first = &uniform.first;

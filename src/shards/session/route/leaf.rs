@@ -102,7 +102,7 @@ impl Leaf {
 
 impl Route {
     /// Creates the user of a dialled link, and checks the link against the others in its account.
-    /// Returns the link's terms, and the time from which it counts as open.
+    /// Returns the link's policy, and the time from which it counts as open.
     pub(super) fn admit_leaf(
         &mut self,
         origin: &Arc<[u8]>,
@@ -204,7 +204,7 @@ impl Route {
                 .as_ref()
                 .map(|it| it.written());
             // Only this server knows which responses the leaf node may publish, so send no allow
-            // list in that case.
+            // list if its user has response permissions.
             let publish = granted.map(|own| SubjectRules {
                 allow: own
                     .publish
@@ -234,7 +234,7 @@ impl Route {
         renew_implicit_interest(account, context.settings, context.router);
     }
 
-    /// Tells a leaf node which other servers it can dial, after the cluster has changed.
+    /// Sends a leaf node the other servers that it can dial, after the cluster has changed.
     pub(super) fn send_leaf_info_update(&self, context: &mut Context<'_>) -> bool {
         let is_told = !self.facts.is_dialled && self.stage != Stage::Waiting;
         let leaf = self.leaf.as_ref().filter(|_| is_told);
@@ -318,8 +318,8 @@ impl Route {
         )
     }
 
-    /// Publishes the messages, telling the router whether a JetStream request is this server's to
-    /// answer.
+    /// Publishes the messages, and tells the router whether the hub chose this server to handle a
+    /// JetStream request.
     #[inline]
     fn publish_in_turn(
         &mut self,
@@ -409,8 +409,9 @@ impl Route {
         1
     }
 
-    /// Whether a message outside the permissions is an allowed response. Otherwise it is dropped,
-    /// and a leaf node that was told its permissions is closed.
+    /// Whether a message outside the permissions is an allowed response. Otherwise the message is
+    /// dropped. If the leaf node was sent its permissions and so should have known them, its link
+    /// is closed too.
     #[cold]
     fn admit_response(&mut self, subject: &[u8], context: &mut Context<'_>) -> bool {
         context.router.charge(price::ERROR);
@@ -587,8 +588,8 @@ impl Route {
         };
         let account = leaf.account();
         let settings = context.settings;
-        // A server with JetStream has dropped a hub's subscriptions for its own domain, so
-        // reconnect.
+        // A server with JetStream has dropped the hub's subscriptions for its own domain. If the
+        // domain changes, reconnect to get them again.
         if self.facts.is_dialled && before.options.joined_domain != settings.options.joined_domain {
             return Err(CloseReason::Reconfigured);
         }

@@ -1,7 +1,7 @@
 //! The progress of sending this server's subscriptions over a link. *Control path.*
 //!
-//! A new link gets all of them. After a permission change on either server, it gets those that the
-//! remote server may be missing.
+//! A listing sends them one pattern at a time. A new link gets all subscriptions. After a
+//! permission change on either server, the link gets those that the remote server may be missing.
 
 use trunkline_base::ids::Slot;
 use trunkline_base::subject::Pattern;
@@ -16,10 +16,10 @@ use trunkline_routing::router::{LinkPolicy, RelayCursor, Router, announcer};
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     cursor: Cursor,
-    /// The cursor over the relayed subscriptions. Routes get those of this server's own clients
-    /// first.
+    /// The cursor over the subscriptions that this server relays for other links. On a route, it is
+    /// `None` until the subscriptions of this server's own clients have been sent.
     relayed: Option<RelayCursor>,
-    /// After a reload, the terms under which the last list was sent.
+    /// After a reload, the policy under which the last list was sent.
     before: Option<LinkPolicy>,
     wanted: Wanted,
 }
@@ -65,7 +65,8 @@ impl Listing {
         }
     }
 
-    /// Merges this unfinished listing with `next`.
+    /// Merges this unfinished listing with `next`. The result starts over with all subscriptions,
+    /// and keeps the older policy.
     pub(super) fn merged(self, next: Listing) -> Listing {
         Listing {
             before: self.before.or(next.before),
@@ -94,10 +95,13 @@ impl Listing {
                 let [before, now] = &**both;
                 steps += 2 * (before.subscribe_check_cost() + now.subscribe_check_cost());
                 // nats-server ignores the queue group, and allows more wildcards.
+                // Each subscription is checked both without and with its queue group.
                 let verdicts = |rules: &Permissions| {
                     [&b""[..], entry.queue].map(|queue| rules.may_subscribe(entry.pattern, queue))
                 };
                 let is_literal = Pattern::new(entry.pattern).is_some_and(Pattern::is_literal);
+                // Skip a subscription that was already exported, or a literal one that still is
+                // not.
                 verdicts(before) == [true; 2] || is_literal && verdicts(now) == [false; 2]
             }
         };

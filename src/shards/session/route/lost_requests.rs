@@ -1,7 +1,8 @@
 //! Responds to stream requests that were in flight to a server that was lost. *Control path.*
 //!
-//! Invariant: a publish is never reported as failed, and an ack is never confirmed. Clients treat
-//! any response but "no responders" as a confirmation, and "not found" as a missing key.
+//! Invariant: a publish is never reported as failed, and an ack is never confirmed, because the
+//! outcome of a lost request is unknown. Clients treat any response but "no responders" as a
+//! confirmation, and "not found" as a missing key.
 
 use crate::session::port::is_for_session_stores;
 use trunkline_base::budget::price;
@@ -10,13 +11,13 @@ use trunkline_protocols::events::client_info::FAST_BATCH_SUFFIX;
 use trunkline_routing::router::{RequestKind, Router};
 use trunkline_routing::services::Services;
 
-/// Responds to one slice of the lost requests, if any are due.
+/// Responds to the next few lost requests, if any are due.
 pub(crate) fn answer_lost_requests(router: &mut Router, services: &mut Services) {
     let mut unknown = None;
     for lost in router.take_lost_requests() {
         router.charge(price::LOOK_UP);
-        // An error must not be mistaken for a request or an ack. Most messages of a fast batch get
-        // no response of their own.
+        // Skip reply subjects on which an error could be mistaken for a request or an ack. Also
+        // skip fast batches, in which most messages get no response of their own.
         let to = &*lost.reply;
         if to.starts_with(b"$JS.") || is_for_session_stores(to) || to.ends_with(FAST_BATCH_SUFFIX) {
             continue;

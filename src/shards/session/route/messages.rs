@@ -1,4 +1,7 @@
 //! Passes a link's parsed messages to the router. *Hot path.*
+//! Messages arrive in uniform batches: consecutive messages that differ only in their payloads. A
+//! reply mark is a subject prefix that names the requester's cluster and server, so that the reply
+//! finds its way back across a gateway.
 
 use super::delivery_batch::is_small_reply;
 use super::{Route, traces};
@@ -30,7 +33,8 @@ pub(super) enum Way<'a> {
 }
 
 impl Route {
-    /// Publishes the remote server's messages. Returns how many the budget sufficed for.
+    /// Publishes the remote server's messages. Returns the number handled before the work budget
+    /// ran out.
     #[inline]
     pub(super) fn publish(
         &mut self,
@@ -110,6 +114,8 @@ impl Route {
         context.router.forward_reply(account, to, &message, None)
     }
 
+    /// Publishes messages that carry no reply mark. Returns the number handled before the budget
+    /// ran out.
     #[inline]
     fn publish_unmarked(
         &mut self,
@@ -147,6 +153,7 @@ impl Route {
         uniform: &UniformBatch<'_>,
         router: &Router,
     ) -> Option<Copied> {
+        // An MQTT message always has headers.
         uniform.first.header_len?;
         let terms = &router.links.get(self.endpoint.id.slot)?.terms;
         let subject = uniform.first.subject;
@@ -156,7 +163,7 @@ impl Route {
     }
 
     /// Publishes MQTT messages with a header that tells local sessions not to expect copies.
-    /// Returns how many the budget sufficed for.
+    /// Returns the number handled before the budget ran out.
     #[inline(never)]
     fn publish_without_copies(
         &mut self,
@@ -250,7 +257,8 @@ impl Route {
                 .endpoint
                 .count(failures::misaddressed(subject), context);
         }
-        // Routes would forward the mark, and direct replies to a cluster of the leaf node's choice.
+        // Ignore a mark from an inbound leaf node. Routes would forward it, which would let the
+        // leaf node direct replies to a cluster of its choice.
         let mark = mark.filter(|_| self.kind != LinkKind::Spoke || self.facts.is_dialled);
         if let Some(mark) = mark {
             reply_routes::begin_reply_route(router, slot, account, reply, mark);
@@ -288,8 +296,9 @@ impl Route {
         message_origin::set_mark(context.router, None);
     }
 
-    /// Publishes a message for which the remote server picked no queue groups: a leaf node's mapped
-    /// message, or a marked reply from nats-server, which no other server received.
+    /// Publishes a message for which the remote server picked no queue groups. This is either a
+    /// leaf node's mapped message, or a marked reply from nats-server, which no other server
+    /// received.
     pub(super) fn publish_to_all(
         &mut self,
         account: AccountId,
@@ -345,7 +354,8 @@ impl Route {
         };
     }
 
-    /// Routes messages whose subject is final. Returns how many the budget sufficed for.
+    /// Routes messages whose subject is final. Returns the number handled before the budget ran
+    /// out.
     #[inline]
     pub(super) fn dispatch(
         &mut self,
@@ -407,7 +417,7 @@ impl Route {
         routed.count
     }
 
-    /// Routes a JetStream delivery, restoring its reply subject and its stored subject `shown`.
+    /// Routes a JetStream delivery, restoring its reply subject and its `stored_subject`.
     fn route_delivery(
         &mut self,
         account: AccountId,

@@ -1,15 +1,16 @@
 //! The session of a link to another server after its handshake: a route, a leaf node or a gateway.
-//! *Hot path: `Route::handle_all`.*
+//! *Hot path: `Route::handle_operations`.*
 //!
-//! The session sends all of this server's subscriptions to the remote server, in slices. The router
-//! sends later changes, and writes the link's messages (`router::links`, `router::link_delivery`).
+//! The session sends all of this server's subscriptions to the remote server, a few at a time. This
+//! is called the listing. The router sends later changes, and writes the link's messages
+//! (`router::links`, `router::link_delivery`).
 //!
 //! A link is never paused, because one slow subscriber would hold up the messages of all others.
 //!
 //! | all links | |
 //! |---|---|
 //! | `role` | the calls from the shard |
-//! | `opening` | opening a link: its terms, and whether it is allowed |
+//! | `opening` | opening a link: its policy, and whether it is allowed |
 //! | `route_move` | migrating a link to another shard |
 //! | `api_subscriptions` | the remote server's subscriptions for JetStream API requests |
 //! | `listing` | the progress of sending this server's subscriptions |
@@ -18,7 +19,7 @@
 //! | `delivery_batch` | consecutive deliveries and replies for one client |
 //! | `publish_batch` | publishes and acks that go to a stream together |
 //! | `pings` | detects a server that has gone silent |
-//! | `watch` | liveness signals for JetStream's failure detector |
+//! | `peer_monitor` | liveness signals for JetStream's failure detector |
 //! | `lost_requests` | errors for the requests in flight to a lost server |
 //! | `monitoring` | the statistics of a leaf node or gateway for monitoring |
 //!
@@ -116,7 +117,8 @@ pub struct Route {
     has_early_bytes: bool,
     remote_interest: RemoteInterest,
     listing: Option<Listing>,
-    /// After a move, the names to announce to the remote server again.
+    /// After the link has moved between shards, the subscriptions to announce to the remote server
+    /// again.
     touched: Touched,
     /// When incremental work resumes.
     works_at: Now,
@@ -124,12 +126,13 @@ pub struct Route {
     watch: Watch,
     /// Number of `PONG`s that are waiting for the end of the listing.
     pongs_owed: u64,
-    /// Caches the account of the last control line, with its name there.
+    /// The account name in the last control line, and the account that it resolved to.
     account: Option<(Vec<u8>, AccountId)>,
     memo: Memo,
     /// The destination of the last delivery or reply in the input being handled.
     batch: Option<DeliveryBatch>,
-    /// A scratch buffer for the tails of non-canonical messages.
+    /// A scratch buffer for rewriting the tail (everything after the subject) of a non-canonical
+    /// message.
     tail: Vec<u8>,
     received: Traffic,
     active_at: Now,
@@ -162,7 +165,7 @@ pub struct RouteRecord {
     pub sent: Traffic,
     pub dropped: u64,
     pub subscriptions: usize,
-    /// For [`Route::flush`].
+    /// The number of completed flush round trips. See [`Route::flush`].
     pub flushed: u64,
 }
 
@@ -175,8 +178,8 @@ pub struct RemoteSubscription {
 }
 
 impl RemoteSubscription {
-    /// An upper bound on the JSON size of the strings, which a page repeats in the subscription's
-    /// ID.
+    /// An upper bound on the JSON size of the strings, doubled because a monitoring page repeats
+    /// them in the subscription's ID.
     pub fn json_bytes(&self) -> usize {
         2 * super::record::json_bytes(&[&self.pattern, &self.queue])
     }
@@ -220,7 +223,8 @@ impl Route {
         Ok(())
     }
 
-    /// Applies the interest that was kept for these new or changed accounts.
+    /// Applies the remote server's subscriptions that were waiting for these new or changed
+    /// accounts.
     pub fn note_accounts(
         &mut self,
         accounts: impl Iterator<Item = AccountId>,
@@ -234,7 +238,7 @@ impl Route {
     }
 
     /// Continues passing the link's subscriptions to shards that are preparing for links. Returns
-    /// whether they have all that it can give them now.
+    /// `true` if there is nothing more to pass on for now.
     pub fn inform_readers(&mut self, context: &mut Context<'_>) -> bool {
         self.stage != Stage::Open || self.remote_interest.inform_some(context.router)
     }
@@ -245,6 +249,7 @@ impl Route {
     pub fn note_send_queue(&mut self, queue: SendQueue, context: &mut Context<'_>) {
         self.watch.note_send_queue(queue, context.now);
         if self.pings.note_send_queue(queue) {
+            // An empty write counts as progress against the write deadline.
             context.router.outboxes.sent(self.endpoint.id.slot, 0);
         }
     }
@@ -413,8 +418,8 @@ impl Route {
     }
 
     /// Requests the loading of an account whose subscriptions a route has announced. Other clusters
-    /// may dial only this server, so it represents the whole cluster, even in accounts where it has
-    /// no client.
+    /// may dial only this server, so this server must represent the whole cluster, even in accounts
+    /// where it has no client.
     fn want_account(&self, name: &[u8], context: &mut Context<'_>) {
         let options = &context.settings.options;
         if self.kind == LinkKind::Route && options.gateway.is_some() && options.trust().is_some() {
@@ -492,8 +497,8 @@ impl Route {
         self.advance_flush(context);
     }
 
-    /// Adapts the compression to the round-trip time with `s2_auto`, and to a reload. Only a new
-    /// link can gain or lose S2 framing.
+    /// Chooses the compression level again, from the round-trip time (with `s2_auto`) and the
+    /// current configuration. Only a new link can gain or lose S2 framing.
     fn choose_compression(&mut self, context: &mut Context<'_>) {
         let facts = &mut self.facts;
         let options = &context.settings.options;
@@ -515,8 +520,8 @@ impl Route {
         }
     }
 
-    /// Starts a flush. Once [`RouteRecord::flushed`] reaches the result, the remote server has all
-    /// of this server's current subscriptions.
+    /// Starts a flush. Once [`RouteRecord::flushed`] reaches the returned value, the remote server
+    /// has all of this server's current subscriptions.
     pub fn flush(&mut self, context: &mut Context<'_>) -> u64 {
         let end = self.pings.flush();
         self.advance_flush(context);
@@ -702,6 +707,7 @@ impl Ingest for Route {
                 taken += if count == uniform.count {
                     len
                 } else {
+                    // All messages of a uniform batch have the same length.
                     len / uniform.count * count
                 };
             } else {

@@ -1,4 +1,5 @@
-//! Monitoring data of a leaf node or gateway beyond its record. *Control path.*
+//! Accessors that monitoring needs for a leaf node or gateway, in addition to its `RouteRecord`.
+//! *Control path.*
 
 use super::Route;
 use crate::session::description::Description;

@@ -1,4 +1,4 @@
-//! Opens a link of any kind: determines its terms, and whether it is allowed. *Control path.*
+//! Opens a link of any kind: determines its policy, and whether it is allowed. *Control path.*
 
 use super::leaf::Leaf;
 use super::listing::Listing;
@@ -31,8 +31,8 @@ use trunkline_routing::router::{
 const EARLY_BYTES_MAX: usize = 4096;
 
 impl Route {
-    /// Creates a link whose outbox is open. It starts with its first [`Role::tick`], which fails if
-    /// the link is not allowed.
+    /// Creates a link whose outbox is open. If the link is not allowed, its first [`Role::tick`]
+    /// fails.
     ///
     /// [`Role::tick`]: crate::session::role::Role::tick
     pub(in crate::session) fn of_handshake(
@@ -129,7 +129,7 @@ impl Route {
         }
     }
 
-    /// Opens a waiting link, or has its shard prepare for links first.
+    /// Opens a waiting link if its shard is prepared for links. Otherwise, starts that preparation.
     pub(super) fn open_if_prepared(&mut self, context: &mut Context<'_>) -> Handled {
         if self.stage != Stage::Waiting {
             return Ok(());
@@ -144,8 +144,8 @@ impl Route {
         Ok(())
     }
 
-    /// Handles the input received before the link was open, as far as the budget allows. It can be
-    /// as large as all of the shard's receive buffers.
+    /// Handles the input received before the link was open, as far as the budget allows. This input
+    /// can be as large as all of the shard's receive buffers.
     #[cold]
     pub(super) fn ingest_early(&mut self, context: &mut Context<'_>) -> Handled {
         self.has_early_bytes = !carry::ingest_kept(self, context)?;
@@ -223,8 +223,9 @@ impl Route {
     }
 }
 
-/// The cluster name of a remote. For one without a cluster, a name that is stable across
-/// reconnects. Empty for a route.
+/// Returns the link's origin, which is the name of the remote server's cluster. A remote server
+/// without a cluster gets a generated name that is stable across reconnects. A route's origin is
+/// empty.
 fn origin_of(facts: &LinkInfo) -> Arc<[u8]> {
     let Some(edge) = &facts.edge else {
         return Arc::default();

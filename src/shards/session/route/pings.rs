@@ -1,8 +1,9 @@
 //! A link's `PING`s, which detect a silent server and confirm that it has read everything sent so
 //! far.
 //!
-//! A **flush** takes two round trips. The first `PONG` is handled after a drain, so by then the
-//! link has announced every subscription that any shard had when the flush began.
+//! A **flush** takes two round trips. The first `PONG` is handled after the shard has read its
+//! queues from the other shards, so by then the link has announced every subscription that any
+//! shard had when the flush began.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -40,7 +41,8 @@ pub(super) struct Pings {
 }
 
 impl Pings {
-    /// The dialling server has already sent one `PING` in the handshake.
+    /// `has_pinged` is set if this server dialled the route, and so already sent one `PING` in the
+    /// handshake.
     pub(super) fn new(is_dialled: bool, first_at: Now) -> Pings {
         Pings {
             send_queue: SendQueue::default(),
@@ -55,9 +57,10 @@ impl Pings {
         }
     }
 
-    /// Returns whether a backlog made progress since the last measurement. That is a sign of life,
-    /// and the `PING`s are queued behind it. Without a backlog, acknowledged bytes prove nothing,
-    /// since the kernel of a stopped process acknowledges them too.
+    /// Returns whether a backlog made progress since the last measurement. Progress counts as a
+    /// sign of life, because the `PING`s are queued behind the backlog and cannot be answered yet.
+    /// Without a backlog, acknowledged bytes prove nothing, since the kernel of a stopped process
+    /// acknowledges them too.
     pub(super) fn note_send_queue(&mut self, queue: SendQueue) -> bool {
         let before = std::mem::replace(&mut self.send_queue, queue);
         let has_moved = before.unsent > 0 && queue.acked > before.acked;
@@ -81,13 +84,16 @@ impl Pings {
         is_answer
     }
 
-    /// Starts a flush, which is complete when `trips_done` reaches the result.
+    /// Starts a flush, which is complete when `trips_done` reaches the returned value.
     pub(super) fn flush(&mut self) -> u64 {
+        // A round trip that is already in flight began too early, so it does not count as one of
+        // the two.
         self.trips_wanted = self.trips_done + u64::from(self.trip.is_some()) + 2;
         self.trips_wanted
     }
 
-    /// Whether a flush needs a `PING` now. The caller sends it.
+    /// Starts the next flush round trip if one is due. Returns `true` if the caller must now send a
+    /// `PING`.
     pub(super) fn begin_trip(&mut self) -> bool {
         let begins = self.trip.is_none() && self.trips_done < self.trips_wanted;
         if begins {

@@ -1,8 +1,8 @@
-//! Publishes a publish batch received on a route: the publishes and acks of the remote server's
-//! clients. *Hot path* of streams in a cluster.
+//! Routes a publish batch received on a route: consecutive publishes or acks from the remote
+//! server's clients that go the same way. *Hot path* of streams in a cluster.
 //!
-//! Invariant: a publish batch ends before any message for which `messages` would do more than route
-//! it.
+//! Invariant: a publish batch ends before any message for which the `messages` module would do more
+//! than route it.
 
 use super::Route;
 use crate::session::connected_user::is_reserved_reply;
@@ -20,8 +20,8 @@ use trunkline_routing::tracing::request::TraceRequest;
 const FRAME_BYTES: usize = 8;
 
 impl Route {
-    /// Publishes the batch at the start of `bytes`, if there is one. `name` and `subject` are the
-    /// account and subject of its first line.
+    /// Publishes the batch at the start of `bytes`, if there is one. `account_name` and `subject`
+    /// are the account and subject of its first line.
     #[inline(never)]
     pub(super) fn publish_batch(
         &mut self,

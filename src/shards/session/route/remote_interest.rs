@@ -1,16 +1,17 @@
-//! The interest that a link's remote server has announced. *When a subscription begins or ends
+//! The interest that a link's remote server has announced. *Runs when a subscription begins or ends
 //! there.*
 //!
 //! Most of it goes straight into the shard's interest. Two kinds are also kept here by name:
 //! - Interest in an account that this server does not have yet. The account may be added by a
 //!   reload, or by its first client in operator mode, and the remote server will not repeat the
 //!   announcement.
-//! - Interest of leaf nodes behind the remote server. It is tracked per origin, and the shard's
-//!   interest holds the sum. On a leaf node link, the same applies to the subscriptions that stream
-//!   imports derive from each pattern.
+//! - Interest of leaf nodes behind the remote server. It is tracked per origin (the leaf node's
+//!   cluster), and the shard's interest holds the sum of the weights (subscriber counts). On a leaf
+//!   node link, the same applies to the subscriptions that stream imports derive from each pattern.
 //!
-//! Invariant: both together use at most `max_interest` bytes. Further interest is ignored, unless
-//! its account has very little, because accounts share a link and one must not starve the others.
+//! Invariant: the applied and the kept interest together use at most `max_interest` bytes. Further
+//! interest is ignored, unless its account has very little, because accounts share a link and one
+//! must not starve the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -27,8 +28,8 @@ use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::relay::remote_subscriptions;
 use trunkline_routing::router::{LinkMoveRemainder, Relayed, Router, layer_of, link_move};
 
-/// The memory overhead of a pattern or kept weight, excluding its names, and of one token in the
-/// trie.
+/// The memory overhead of one pattern or kept weight, excluding its names. `TOKEN_BYTES` is that of
+/// one token in the trie.
 const ENTRY_BYTES: usize = 128;
 const TOKEN_BYTES: usize = 64;
 
@@ -45,10 +46,11 @@ pub(super) struct RemoteInterest {
     applied: LinkInterest,
     /// The part of the interest that was relayed to other links.
     relayed: Relayed,
+    /// The interest that is kept by name, as described in the module documentation.
     kept: BTreeMap<Name, Origins>,
     /// The subjects of the streams that the remote server leads.
     led: Led,
-    /// For each newly added account, the last kept name that has been applied.
+    /// For each newly added account, the last key of `by_name` that has been applied.
     to_apply: Vec<Name>,
     /// After a change of the exports, the index of the next pattern to check against them.
     to_check: Option<u32>,
@@ -182,7 +184,7 @@ impl RemoteInterest {
         Ok(())
     }
 
-    /// Records the weight of one origin. Returns the name's effective weight: that of the remote
+    /// Records the weight of one origin. Returns the key's effective weight: that of the remote
     /// server's own clients if they have one, and otherwise the sum over its leaf nodes.
     fn keep(
         &mut self,
@@ -224,6 +226,7 @@ impl RemoteInterest {
         let is_exported = self.exports(wish.account, wish.pattern.as_bytes(), wish.queue, router);
         let weight = match weight {
             1.. if !is_exported => 0,
+            // `FAR` gives queue members behind a leaf node or gateway a lower priority.
             1.. if self.kind != LinkKind::Route => weight | FAR,
             _ => weight,
         };
@@ -290,7 +293,7 @@ impl RemoteInterest {
         self.to_check = Some(0);
     }
 
-    /// Checks one slice of patterns starting at index `from`, and removes the interest that is not
+    /// Checks a few patterns starting at index `from`, and removes the interest that is not
     /// exported.
     fn check_some(&mut self, from: u32, router: &mut Router) -> Result<(), Ignored> {
         let mut refused = Vec::new();
@@ -342,8 +345,8 @@ impl RemoteInterest {
         !self.to_apply.is_empty() || self.to_check.is_some() || owes_readers
     }
 
-    /// Passes some relayed names to shards that have newly started reading them. Returns whether
-    /// they have all.
+    /// Passes some of the relayed interest to shards that have just started reading it. Returns
+    /// `true` once they have all of it.
     pub(super) fn inform_some(&mut self, router: &mut Router) -> bool {
         while router.links.owes_readers(&self.relayed) {
             remote_subscriptions::inform_readers(router, &mut self.relayed);

@@ -1,4 +1,5 @@
-//! The `Role` implementation of a link.
+//! The `Role` implementation of a link to another server: the shard's calls for input, timers,
+//! reloads and closing.
 
 use super::leaf::Leaf;
 use super::listing::Listing;
@@ -70,6 +71,7 @@ impl Role for Route {
         if self.has_early_bytes {
             self.ingest_early(context)?;
             if self.has_early_bytes {
+                // The buffered input comes first, so none of the new bytes are consumed.
                 return Ok(0);
             }
         }
@@ -83,6 +85,7 @@ impl Role for Route {
     }
 
     fn deadline(&self) -> Now {
+        // Only the login of a leaf node can expire.
         let ends_at = self.leaf.as_ref().map_or(Now::NEVER, |leaf| leaf.ends().0);
         if self.stage == Stage::Waiting {
             return ends_at;
@@ -206,6 +209,7 @@ impl Role for Route {
     }
 
     fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
+        // The interest of a link that is still moving is frozen, and cannot be removed yet.
         self.stage != Stage::Arriving && self.remote_interest.end_some(context.router)
     }
 }

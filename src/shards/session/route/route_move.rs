@@ -17,14 +17,16 @@ use trunkline_routing::router::{LinkMoveRemainder, MovedLink, Router, link_move}
 pub(crate) struct DepartedLink(LeftBehind);
 
 impl DepartedLink {
-    /// Finishes the move, once the old shard has received all its messages for the link.
+    /// Finishes the move, once the old shard has received all messages that were addressed to the
+    /// link there.
     pub(crate) fn finish(self, moved: Move, router: &mut Router) -> LinkMoveRemainder {
         self.0.end(moved, router)
     }
 }
 
 impl Route {
-    /// The cost of a move, in units of client subscriptions.
+    /// The cost of moving this link, expressed as the number of subscriptions of a client that
+    /// would cost as much.
     ///
     /// # Errors
     /// If the link cannot move to shard `to` now.
@@ -48,7 +50,8 @@ impl Route {
         }
     }
 
-    /// Detaches the session from its shard. Also returns its final record there.
+    /// Detaches the session from its shard. Returns the state for the new shard, the part that
+    /// stays behind, and the link's final monitoring record on this shard.
     pub(crate) fn depart(&mut self, router: &mut Router) -> (MovedLink, DepartedLink, RouteRecord) {
         let record = self.record(router);
         let moved = link_move::depart_link(
@@ -80,8 +83,8 @@ impl Route {
         self.remote_interest.arrive(id.slot, wanted, context.router);
     }
 
-    /// Applies the accounts that the new shard gained since the settings `before`, which the link
-    /// missed.
+    /// Applies the account changes that the link missed while it was moving: those since
+    /// `old_settings`.
     pub(crate) fn catch_up_on_accounts(&mut self, before: &Settings, context: &mut Context<'_>) {
         if !self.kind.is_leaf() {
             let changed = context.settings.accounts.changed_since(&before.accounts);
@@ -94,7 +97,7 @@ impl Route {
         self.stage = Stage::Open;
     }
 
-    /// Completes the move.
+    /// Completes the move on the new shard, and resumes the work that was frozen.
     pub(crate) fn settle_in(
         &mut self,
         rest: LinkMoveRemainder,

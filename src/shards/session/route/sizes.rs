@@ -1,9 +1,9 @@
 //! Message size limits on a leaf node link. *Control path.*
 //!
 //! Each end closes the link for a message above its own `max_payload`. A message can exceed that
-//! even though its publisher respected the limit, because the two ends may have different limits,
-//! and servers add headers. Trunkline servers therefore exchange their limits, and allow extra
-//! space for headers.
+//! limit even though its publisher respected the limit of its own server, because the two ends may
+//! have different limits, and servers add headers. Trunkline servers therefore exchange their
+//! limits, and allow extra space for headers.
 //!
 //! Invariant: this server sends no message for which the remote server is known to close the link.
 
@@ -30,16 +30,17 @@ impl Route {
         })
     }
 
-    /// The remote end's limit. A nats-server leaf node does not report it, and is assumed to have
-    /// this server's limit.
+    /// The remote end's limit. A nats-server leaf node does not report its limit, so this server's
+    /// is assumed.
     pub(super) fn their_size_limit(&self, settings: &Settings) -> SizeLimit {
         let told = self.facts.edge.as_ref().and_then(|edge| edge.size_limit);
         told.unwrap_or_else(|| SizeLimit::strict(settings.payload_max))
     }
 
-    /// Sends this end's limit to a Trunkline server, unless it equals `told`, the limit last sent.
+    /// Sends this end's limit to a Trunkline server, unless it equals `last_sent`.
     pub(super) fn send_size_limit(&mut self, told: usize, context: &mut Context<'_>) {
         let own = self.own_size_limit();
+        // Only a Trunkline server allows header growth.
         let own = own.filter(|own| own.has_room_to_grow && own.payload_max != told);
         if let Some((own, leaf)) = own.zip(self.leaf.as_mut()) {
             let info = RouteInfo {

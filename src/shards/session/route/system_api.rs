@@ -20,8 +20,9 @@ use trunkline_routing::router::{Sender, SystemApi};
 use trunkline_routing::services::{NamedAccount, is_for_jetstream};
 
 impl Route {
-    /// The link's role for JetStream requests. As in nats-server, both sides need the same domain,
-    /// and an empty `default_js_domain` selects the accounts' own links instead.
+    /// Whether this link sends JetStream requests, serves them, or does neither. As in nats-server,
+    /// both sides need the same domain. If any `default_js_domain` is empty, requests use each
+    /// account's own link instead.
     pub(super) fn system_api(&self, settings: &Settings) -> SystemApi {
         let (Some(leaf), Some(edge)) = (&self.leaf, &self.facts.edge) else {
             return SystemApi::Closed;
@@ -50,7 +51,8 @@ impl Route {
         let block = message.headers();
         let steps = price::LOOK_UP + block.len() * price::JSON_BYTE;
         context.router.charge(steps);
-        // A nats-server with JetStream executes the request itself too.
+        // A leaf node that is a nats-server with JetStream also executes the request itself, so
+        // this server drops it.
         let is_of_other = self.leaf.as_ref().is_none_or(|leaf| leaf.answers_itself);
         let call = Call::of(message.subject);
         let is_dropped = is_of_other
@@ -87,7 +89,7 @@ impl Route {
         };
         let is_loaded_on_demand = settings.options.trust().is_some() && !name.is_empty();
         if is_loaded_on_demand {
-            // Request the account even if it is already loaded, so that it stays.
+            // Request the account even if it is already loaded, so that it stays loaded.
             context.requests.wanted_accounts.push(name);
         }
         let router = &mut *context.router;

@@ -28,7 +28,8 @@ enum TraceAction {
     Traced(Box<Traced>),
 }
 
-/// Whether a message of a uniform batch with headers may ask to be traced.
+/// Whether any message of a uniform batch (messages that differ only in their payloads) may ask to
+/// be traced. The batch must have headers.
 pub(super) fn may_ask_for_trace(
     account: AccountId,
     uniform: &UniformBatch<'_>,
@@ -50,8 +51,8 @@ impl Route {
         }
     }
 
-    /// Publishes messages one by one, and traces those that ask for it. Returns how many the budget
-    /// sufficed for.
+    /// Publishes messages one by one, and traces those that ask for it. Returns the number handled
+    /// before the work budget ran out.
     #[cold]
     pub(super) fn route_with_trace_check(
         &mut self,
@@ -154,7 +155,8 @@ impl Route {
         };
         let only = request.is_only();
         let accounts = &context.settings.accounts;
-        // The publisher's server has already marked any message that it did not sample.
+        // Without a destination in the request, the account's applies. No sampling is needed here,
+        // because the publisher's server has already marked any message that it did not sample.
         let destination = request.destination.clone().or_else(|| {
             let trace = accounts.get(account)?.message_trace.as_ref()?;
             Some(trace.destination.clone().into_bytes())

@@ -1,8 +1,8 @@
 //! Resolves *twins*: links that lead from one account to the same cluster. *When a leaf node link
 //! opens.*
 //!
-//! A new link is rejected if it would create a loop or duplicate an older one. It replaces the
-//! older one if both lead to the same server, which has redialled.
+//! A new link is rejected if it would create a loop or duplicate an older one. If both come from
+//! the same server, that server has redialled, and the new link replaces the older one.
 //!
 //! Two links may open on two shards at once without knowing of each other, so a shard re-evaluates
 //! its links when it learns of a twin. It closes only its own links, and both shards agree on which
@@ -50,12 +50,14 @@ impl<'a> Twin<'a> {
     }
 
     fn after(self, older: Twin<'_>) -> Verdict {
-        // Two servers of one hub would both send each message. Each spoke needs its own link.
+        // Two links to the same hub cluster are duplicates even if they reach different servers,
+        // since both would deliver each message. Links from different spoke servers are not, since
+        // each spoke needs its own.
         let is_same_server = older.server_name == self.server_name;
         let is_alike = older.remote_account == self.remote_account
             && !self.remote_account.is_empty()
             && (self.kind == LinkKind::Hub || is_same_server);
-        // The old connection may be dead without our knowing.
+        // The old connection may be dead without this server having noticed.
         let has_dialled_again = is_same_server && !older.is_dialled && !self.is_dialled;
         match is_alike {
             _ if older.kind != self.kind => Verdict::Loops,
@@ -70,15 +72,16 @@ fn opened_at(link: &OpenLink) -> Now {
     link.edge.as_ref().map_or(Now::ZERO, |edge| edge.opened_at)
 }
 
-/// The verdict for an open link, given another one.
+/// Returns the verdict for the open `link`, given its twin `other`.
 ///
 /// # Errors
-/// If the other link replaces it.
+/// If `other` replaces `link`.
 fn beside(link: &OpenLink, other: &OpenLink) -> Result<Verdict, CloseReason> {
     let both = Twin::of(link).zip(Twin::of(other));
     let Some((own, twin)) = both.filter(|_| other.name() != link.name()) else {
         return Ok(Verdict::Joins);
     };
+    // `link` is the newer one. The names break a tie.
     if (opened_at(other), other.name()) < (opened_at(link), link.name()) {
         return Ok(own.after(twin));
     }

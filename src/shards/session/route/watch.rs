@@ -1,7 +1,8 @@
 //! Reports a link's observations of the remote server to the JetStream cluster's failure detector.
-//! *Hot path: `Watch::note_bytes`.*
+//! *Hot path: `PeerMonitor::record_bytes`.*
 //!
-//! The kernel is not queried while that server is sending on any link.
+//! When the remote server falls silent, the link probes it by asking the kernel for the socket's
+//! TCP state. There is no probe while that server is sending on any link.
 
 use super::SendQueue;
 use crate::session::settings::Settings;
@@ -23,7 +24,8 @@ const ASK_AFTER: Duration = PeerLiveness::LATE_AFTER;
 const ASK_EVERY: Duration = Duration::from_millis(125);
 
 impl Watch {
-    /// The watch is inactive for a link that cannot lead to a server of the same JetStream cluster.
+    /// The monitor is inactive for a link that cannot lead to a server of the same JetStream
+    /// cluster.
     pub(super) fn new(facts: &LinkInfo, settings: &Settings, now: Now) -> Watch {
         if settings.options.has_replicas() && facts.is_trunkline && !facts.kind().is_leaf() {
             Watch {
@@ -50,7 +52,7 @@ impl Watch {
             .note_kernel(queue.silence, queue.is_unanswered, now);
     }
 
-    /// Returns whether the kernel should be queried now.
+    /// Returns whether the socket's TCP state should be queried now.
     pub(super) fn expire(&mut self, now: Now) -> bool {
         if self.look_at > now {
             return false;
@@ -64,8 +66,8 @@ impl Watch {
         silent_at <= now
     }
 
-    /// Returns whether the server is silent and the detector has given up on it, but only if that
-    /// has changed.
+    /// Returns the new state if it has changed since the last call: `true` if the remote server is
+    /// down. It is down if it is silent and the failure detector no longer watches it.
     pub(super) fn take_verdict(&mut self, now: Now) -> Option<bool> {
         let is_watched = self.signs.is_watched();
         let was_down = self.is_down.or_else(|| is_watched.then_some(false))?;

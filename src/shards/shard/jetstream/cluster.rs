@@ -1,5 +1,5 @@
-//! Hosts the server's JetStream cluster coordinator, and passes messages between it and the
-//! JetStream sessions. *Control path.*
+//! Hosts the server's JetStream cluster coordinator (the part that keeps the server in the
+//! cluster), and passes messages between it and the JetStream sessions. *Control path.*
 
 use super::server_of;
 use crate::session::Session;
@@ -17,9 +17,9 @@ use trunkline_wal::Replay;
 
 impl crate::shard::Shard {
     /// Starts the coordinator with everything that startup recovered from the store. Call this on
-    /// the first shard of a clustered server, instead of [`place`] and [`Shard::inherit`]. The
-    /// found and lost members are taken from `replay`, and the found ones must match the WAL's
-    /// inheritance.
+    /// the first shard of a clustered server, instead of [`place`] and [`Shard::inherit`]. `replay`
+    /// lists the Raft members whose state was found or lost. The found ones must match the
+    /// recovered state that was given to the WAL.
     ///
     /// [`place`]: super::place
     /// [`Shard::inherit`]: crate::shard::Shard::inherit
@@ -96,7 +96,7 @@ impl Sessions {
     /// Notifies the coordinator, if it is on this shard, of new settings or of lame duck mode.
     pub(in crate::shard) fn update_coordinator(&mut self) {
         if self.members.jetstream_accounts.coordinator.is_some() {
-            // Run it even without JetStream, so that it suspends itself.
+            // Run the coordinator even if JetStream is now disabled, so that it suspends itself.
             let setup = self.cluster_setup();
             self.with_coordinator(|coordinator, _| {
                 if let Some(setup) = setup {

@@ -1,8 +1,9 @@
 //! This shard's replica links (`session::replica_link`), and the dispatch of their frames to the
 //! streams. *Hot path.*
-//!
-//! Invariant: a frame reaches its Raft group in the turn in which it is read, and the response may
-//! be sent in that turn too.
+//! A replica link is a connection between shards of two servers, and a frame is a Raft message on
+//! it.
+//! Invariant: a frame reaches its Raft group in the turn (the pass of the event loop) in which it
+//! is read, and the response may be sent in that turn too.
 
 use crate::session::Session;
 use crate::shard::Shard;
@@ -30,6 +31,7 @@ impl Sessions {
                 self.with_jetstream_session(id, |session, context| session.take_frames(context));
             }
             let arrived = &mut self.requests.replica_links.arrived;
+            // No session consumed the frame, so drop it.
             if arrived.len() == before {
                 arrived.pop_front();
             }

@@ -1,8 +1,10 @@
 //! The accounts whose streams live on this shard, and the messages for socketless sessions.
 //!
-//! A hash of an account's name determines the shard of its front, so all shards know it without
-//! coordination. The account always has a session there (`session::jetstream`). On any other shard,
-//! it gets one with its first stream there.
+//! An account's JetStream consists of a frontend, which takes its API requests, and a host on each
+//! shard that runs some of its streams. A hash of the account's name determines the frontend's
+//! shard, so all shards know it without coordination. The account always has a session there
+//! (`session::jetstream`). On any other shard, the account gets a session when its first stream is
+//! placed there.
 
 mod cluster;
 mod frames;
@@ -55,13 +57,14 @@ pub(super) struct JetStreamAccounts {
     early_messages: BTreeMap<AccountId, Vec<HostMessage>>,
     /// Sessionless streams whose files are being removed, by ID.
     purged: BTreeMap<StreamId, Inherited>,
-    /// The accounts for which such a removal failed, until their purge is told.
+    /// The accounts for which such a removal failed. An entry stays until the next purge step
+    /// reports the failure.
     failed_purges: BTreeSet<String>,
     pub(super) wal: ShardWal,
     /// The sessions that have received messages since the driver last collected the streams' work
     /// statistics.
     active: BTreeSet<Slot>,
-    /// The server will stop once other servers lead its streams.
+    /// The server will stop once it has transferred the leadership of its streams.
     is_leaving: bool,
     /// The server is about to stop.
     is_closing: bool,
@@ -106,8 +109,8 @@ impl JetStreamAccounts {
         jetstream_accounts.filter_map(|(account, id)| Some((*account, slots.get(*id)?.streams()?)))
     }
 
-    /// The accounts after `account`, in name order, whose streams are waiting for a session, with
-    /// those streams.
+    /// Iterates over the accounts whose streams are waiting for a session, in name order, starting
+    /// after `account`.
     pub(super) fn waiting_after(
         &self,
         account: &str,
@@ -129,8 +132,9 @@ impl JetStreamAccounts {
 }
 
 impl Shard {
-    /// Adopts a stream that was recovered after a restart. [`place`] decides which shard gets it.
-    /// If its account has no JetStream or is not known yet, the stream waits for that.
+    /// Adopts a stream that was recovered after a restart. [`distribute_streams`] decides which
+    /// shard gets it. If its account has no JetStream or is not known yet, the stream waits until
+    /// the account gets a session.
     ///
     /// # Errors
     /// If the stream cannot be used, with the reason. Its files are left untouched.
@@ -218,7 +222,7 @@ impl Shard {
             && all.any(|(_, jetstream)| jetstream.has_to_hand_over(sessions.now))
     }
 
-    /// Has the JetStream sessions answer pending pull requests, because the server is about to
+    /// Has the JetStream sessions respond to pending pull requests, because the server is about to
     /// stop.
     pub fn shut_down_streams(&mut self) {
         // Do this now: by the time the clients are closed, the streams and links of other shards
@@ -308,7 +312,8 @@ impl Sessions {
             } else {
                 waiting.or_default().push(inherited)
             }
-            // Only the stream's host reports the error, so that it is reported once.
+            // A stream is recovered in several parts. Only the part with the files reports the
+            // error, so that it is reported once.
             return if has_files {
                 Err("its account has no JetStream")
             } else {
@@ -338,7 +343,8 @@ impl Sessions {
         self.enqueue(id);
     }
 
-    /// Dispatches a host message from another shard.
+    /// Dispatches a message from another shard by its type: to the WAL, a replica link, a JetStream
+    /// session or the coordinator.
     #[cold]
     pub(super) fn take_host_message(&mut self, account: AccountId, message: Box<dyn Any + Send>) {
         if let Some(note) = message.downcast_ref::<Note>() {
@@ -353,6 +359,7 @@ impl Sessions {
             Err(other) => match other.downcast() {
                 Ok(switch) => self.take_switch(account, *switch),
                 Err(other) => self
+                    // Any other message is for the coordinator.
                     .give_to_coordinator(*other.downcast().expect("no message is of another type")),
             },
         }
@@ -499,7 +506,7 @@ impl Sessions {
         }
     }
 
-    /// Lets a socketless session read its sink.
+    /// Lets a socketless session read its sink, the queue that it has instead of a socket.
     pub(super) fn hand_in(&mut self, slot: Slot) {
         let id = self.slots.id_of(slot);
         if self

@@ -15,7 +15,8 @@ pub struct HostedStream {
 }
 
 impl Shard {
-    /// The streams that did work since the last call, each with its cost in steps.
+    /// The streams that did work since the last call, each with the work budget that it used, in
+    /// steps.
     pub fn take_stream_work(&mut self) -> Vec<(HostedStream, u64)> {
         let sessions = &mut self.sessions;
         let mut all = Vec::new();
@@ -58,8 +59,9 @@ impl Shard {
 }
 
 impl Sessions {
-    /// Handles another shard's switch. If it comes from the stream's new shard, this shard switches
-    /// too.
+    /// Handles another shard's `Switch`, a notice that it now sends a moving stream's messages to
+    /// the new shard. If the notice comes from the new shard itself, this shard switches too, and
+    /// notifies the old and the new shard.
     pub(super) fn take_switch(&mut self, account: AccountId, switch: Switch) {
         let by = self.router.lanes.shard();
         let own = (switch.by == switch.to).then_some(Switch { by, ..switch });

@@ -1,5 +1,5 @@
-//! Passes the archive's requests to the streams of this shard. *Control path, between the steps of
-//! a turn.*
+//! Passes tap requests to the streams of this shard. With them, the archive (the continuous copy in
+//! a bucket) reads the streams. *Control path, between the steps of a turn.*
 
 use crate::shard::Shard;
 use trunkline_base::ids::AccountId;
@@ -31,6 +31,7 @@ impl Shard {
         self.sessions.with_jetstream_session(id, |session, _| {
             last = session.list_for_archive(after, &mut streams);
         });
+        // Continue within this account, or move on to the next once all its streams are listed.
         let next = (AccountId(account.0 + u32::from(last.is_none())), last);
         Some(TapPage {
             account,

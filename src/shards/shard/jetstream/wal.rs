@@ -1,10 +1,12 @@
-//! This shard's write-ahead log (WAL), between its sessions and its driver. *Hot path.*
+//! This shard's write-ahead log (WAL), which sits between its sessions and its driver (the code
+//! that performs the I/O). *Hot path.*
 //!
 //! All file operations and all updates of Raft members pass through it. Sessions queue them in
-//! their requests, and the WAL receives them at the end of the turn, so that they share one write.
+//! their requests, and the WAL receives them at the end of the turn (one pass of the event loop),
+//! so that they share one write.
 //!
 //! Invariant: when the driver reports a result, the waiting sessions are notified in the same call,
-//! so they resume in that turn's chores.
+//! so they resume in that turn's jobs.
 
 use super::NO_SESSION;
 use crate::session::role::{FileDone, FileWork, WalRequest};
@@ -25,8 +27,8 @@ pub(in crate::shard) struct ShardWal {
     outputs: Vec<Output<Owner>>,
     /// The next batch for the driver.
     write: Option<Write>,
-    /// Number of file operations that were or are about to be given to the driver, and have not
-    /// completed.
+    /// Number of file operations that have not completed, including those that the driver has yet
+    /// to take.
     orders_out: usize,
     /// A session has received a result, and may not have run since.
     pub(in crate::shard) has_woken: bool,
@@ -90,7 +92,7 @@ impl ShardWal {
 }
 
 impl Shard {
-    /// Opens the shard's WAL, before its first turn. Only the first shard has an inheritance.
+    /// Opens the shard's WAL, before its first turn. Only the first shard is given recovered state.
     pub fn open_wal(&mut self, settings: Settings, inheritance: Inheritance) {
         assert_eq!(settings.shard, self.id());
         let own = self.sessions.wal();
@@ -138,7 +140,7 @@ impl Shard {
         self.sessions.settle();
     }
 
-    /// Tells the WAL how much free space its disk has.
+    /// Sets the free space of the WAL's disk.
     pub fn set_wal_disk_room(&mut self, bytes: u64) {
         self.sessions.wal().wal.set_disk_room(bytes);
     }
@@ -158,7 +160,7 @@ impl Shard {
     /// follow.
     pub fn has_file_io_in_flight(&self) -> bool {
         let own = &self.sessions.members.jetstream_accounts.wal;
-        // A result for a session that is gone causes no chores.
+        // A woken session counts only while jobs are pending, since it may have ended.
         let has_woken = || own.has_woken && self.has_chores();
         own.orders_out > 0 || own.is_stopping && (has_woken() || !own.wal.is_stopped())
     }

@@ -1,5 +1,5 @@
-//! Lists a shard's leaf nodes and gateways, a page at a time. *Control path, between the steps of a
-//! turn.*
+//! Lists a shard's edges (its leaf node and gateway links), a page at a time. *Control path,
+//! between the steps of a turn.*
 
 use super::{Survey, SurveyPage};
 use crate::session::route::{RemoteSubscription, Route, RouteRecord};
@@ -25,8 +25,10 @@ const BYTES_PER_WORK: usize = SURVEYED_SUBSCRIPTION_BYTES / WORK_MAX;
 #[derive(Clone, Debug)]
 pub struct EdgeFilter {
     pub family: Family,
-    /// Only leaf nodes of this account, or gateways' subscriptions in it.
+    /// For leaf nodes, selects the links of this account. For gateways, selects the subscriptions
+    /// in this account.
     pub account: Option<AccountId>,
+    /// Only the links with these connection numbers.
     pub numbers: Option<HashSet<ClientNumber>>,
     pub detail: EdgeDetail,
 }
@@ -51,7 +53,8 @@ pub struct EdgeCursor {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EdgeRecord {
     pub link: RouteRecord,
-    /// For an inbound gateway, the accounts that have been announced to it.
+    /// The subscriptions by account. An inbound gateway has an empty entry for each account that
+    /// has been announced to it.
     pub accounts: BTreeMap<AccountId, AccountInterest>,
 }
 
@@ -204,6 +207,7 @@ impl Survey<'_> {
             let named = record.facts.share.pinned_account();
             let accounts = &self.sessions.settings.accounts;
             let account = named.and_then(|name| accounts.named(name.as_bytes()));
+            // Links that have just moved away are only reported on the last page.
             next.is_none() && wanted.takes_link(record.facts.link.number, account)
         };
         let left = left.filter(is_wanted).cloned().collect();

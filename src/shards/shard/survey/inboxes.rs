@@ -2,8 +2,8 @@
 //! turn.*
 //!
 //! A consumer only knows the subjects that it delivers to, its *inboxes*. A client subscribes
-//! either to such a subject itself, or to all that differ only in the last token, as `_INBOX.abc.*`
-//! does. Broader subscriptions belong to observers, and do not count.
+//! either to such a subject itself, or with a wildcard in place of the last token, as in
+//! `_INBOX.abc.*`. Broader subscriptions belong to observers, and do not count.
 
 use super::{Survey, SurveyPage};
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ pub struct Inboxes {
     stems: BTreeSet<Box<[u8]>>,
 }
 
-/// Strips the last token from a subject of three or more tokens.
+/// Strips the last token from a subject. Returns `None` if it has fewer than three tokens.
 fn stem(subject: &[u8]) -> Option<&[u8]> {
     let stem = &subject[..memchr::memrchr(b'.', subject)?];
     stem.contains(&b'.').then_some(stem)
@@ -46,12 +46,13 @@ impl Inboxes {
         }
     }
 
-    /// Whether a subscription is for one of a consumer's inboxes.
+    /// Whether the subscription `pattern` is for one of these inboxes. For a set built by
+    /// `for_consumer`.
     pub(super) fn are_read_by(&self, pattern: &[u8]) -> bool {
         self.subjects.contains(pattern) || ends_in_wildcard(pattern) && self.has_stem_of(pattern)
     }
 
-    /// Whether an inbox is one of a client's.
+    /// Whether the client subscribes to `inbox`. For a set built by `for_client`.
     fn include(&self, inbox: &[u8]) -> bool {
         self.subjects.contains(inbox) || self.has_stem_of(inbox)
     }

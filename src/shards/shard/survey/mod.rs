@@ -1,4 +1,4 @@
-//! Answers monitoring queries, a page at a time. *Control path, between the steps of a turn.*
+//! Responds to monitoring queries, a page at a time. *Control path, between the steps of a turn.*
 //!
 //! Invariants
 //! - A page costs about 100 µs at most, however many connections and subscriptions there are. The
@@ -130,7 +130,8 @@ pub enum SurveyQuery {
         after: [Box<str>; 2],
         inboxes: Arc<Inboxes>,
     },
-    /// What each stream stores for the paired subject, for at most `SURVEYED_STREAMS` pairs.
+    /// What each stream stores for a subject. `keys` holds `[stream, subject]` pairs, at most
+    /// `MONITOR_STREAMS_PER_TURN`.
     StoredSubjects {
         account: AccountId,
         of: Vec<[String; 2]>,
@@ -152,8 +153,8 @@ pub enum SurveyQuery {
 #[derive(Debug)]
 pub enum SurveyPage {
     Counts(Box<Counts>),
-    /// `ended` is the sequence number of the next closed connection. Earlier ones are not in any of
-    /// the sums.
+    /// `ended` is the sequence number of the next closed connection. The connections that closed
+    /// before it are not in any of the sums.
     Sums {
         sums: BTreeMap<AccountId, Sums>,
         ended: u64,
@@ -248,7 +249,7 @@ pub enum SurveyPage {
 pub struct Counts {
     pub snapshot: Snapshot,
     pub lanes: Vec<LaneDepth>,
-    /// The transit times of received parcels.
+    /// The transit times of the parcels (batches of messages) received from other shards.
     pub lane_times: Histogram,
     pub in_lame_duck: bool,
     /// Shared by all shards.
@@ -257,7 +258,7 @@ pub struct Counts {
     pub failures: BTreeMap<Reason, u64>,
 }
 
-/// One lane, seen from the shard that reads it.
+/// One lane (a queue between two shards), seen from the shard that reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneDepth {
     /// The shard that writes it.
@@ -268,7 +269,7 @@ pub struct LaneDepth {
     pub waiting: usize,
 }
 
-/// An account's counters that a shard has without scanning its connections.
+/// The counters of an account that are available without scanning its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AccountCounts {
     pub account: AccountId,
@@ -392,7 +393,7 @@ impl SubscriptionFilter {
 }
 
 impl Shard {
-    /// Answers a query with one page.
+    /// Responds to a query with one page.
     pub fn answer(&self, survey_query: &SurveyQuery) -> SurveyPage {
         let survey = Survey {
             shard: self,

@@ -24,6 +24,7 @@ impl Survey<'_> {
                 ""
             };
             let found = jetstream.replicas_after(after, room, self.moment(jetstream));
+            // If the page is now full, the next one continues after this replica.
             let last = found.last().filter(|_| found.len() == room);
             next = last.map(|last| StreamCursor {
                 account,

@@ -58,6 +58,7 @@ impl Survey<'_> {
         let mut totals = StreamTotals::default();
         for (account, jetstream) in jetstream_accounts.by_ref().take(SURVEYED_ACCOUNTS) {
             let mut own = jetstream.totals();
+            // An account that has lost JetStream is not counted, though its streams are.
             own.accounts *= usize::from(self.has_jetstream(account));
             totals.add(&own);
         }
@@ -87,6 +88,7 @@ impl Survey<'_> {
                     break;
                 }
             }
+            // An account without streams counts as one entry.
             room -= usize::from(streams.is_empty());
             if streams.is_empty() && !self.has_jetstream(account) {
                 after = "";
@@ -233,7 +235,8 @@ impl Survey<'_> {
     }
 }
 
-/// A stream's weight in a page. One with long lists takes as long to copy as many others.
+/// A stream's weight in a page. A stream whose configuration has long lists counts as several,
+/// since it takes longer to copy.
 fn room_for(info: &StreamInfo) -> usize {
     let config = &info.config;
     1 + (config.metadata.len() + config.subjects.len() + config.sources.len()) / SURVEYED_ENTRIES

@@ -23,7 +23,7 @@ pub struct Branch {
     pub token: Box<[u8]>,
     /// Number of subscriptions whose subject ends with this token.
     pub ending: usize,
-    /// Number of subscriptions whose subject has more tokens.
+    /// Number of subscriptions whose subject continues after this token.
     pub below: usize,
 }
 

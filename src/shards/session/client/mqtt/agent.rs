@@ -1,10 +1,12 @@
 //! The *agent* of an account on one shard, which talks to the MQTT session store (`trunkline_mqtt`)
 //! on behalf of all MQTT clients there. *Hot path* of QoS 1 and 2.
 //!
-//! Connections queue their requests in the agent's [`Uplink`]. The shard then has the agent send
-//! them as a batch, and dispatches the session stores' events to the connections (`shard::agents`).
+//! Connections queue their requests in the agent's [`Uplink`], which has one *channel* (an ordered
+//! stream of frames) per session store. The shard then has the agent send them as a batch, and
+//! dispatches the session stores' events to the connections (`shard::agents`).
 //!
-//! Invariant: a connection claims its session before it sends any other request on a channel.
+//! Invariant: a connection claims (takes ownership of) its session before it sends any other
+//! request on a channel.
 
 use super::cut_off;
 use super::uplink::{BEATS_EVERY_BYTES, StoreChannel, Uplink};
@@ -40,8 +42,8 @@ const OPEN_EVERY: [Duration; 2] = [Duration::from_millis(2), Duration::from_mill
 const CREATE_EVERY: Duration = Duration::from_secs(1);
 /// Idle timeout of an agent without connections.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Idle timeout if the server can be cut off from the store, so that the agent keeps the filters
-/// for longer.
+/// Idle timeout if the server can be cut off from the store, so that the agent keeps its copy of
+/// the store's topic filters for longer.
 const IDLE_MAX_BEHIND_LINK: Duration = Duration::from_secs(3600);
 /// JetStream's code for a stream that exists with another configuration.
 const NAME_IN_USE: u64 = 10_058;
@@ -52,7 +54,7 @@ const NOT_AVAILABLE: u64 = 10_008;
 const UNANSWERED: &str = "JetStream has no leader, is not enabled for the account, or is behind a \
     leaf node's link that is down, or lacks js_domain or default_js_domain";
 
-/// The keys of the agent's subscriptions.
+/// The subscription IDs of the agent's subscriptions.
 const FRAMES: u64 = 1;
 const ANSWERS: u64 = 2;
 const NOTICES: u64 = 3;
@@ -140,7 +142,7 @@ impl Agent {
         context.requests.uplinks.of(self.account)
     }
 
-    /// Sends the queued requests, and resumes held connections.
+    /// Sends the queued requests, and resumes throttled connections.
     pub fn send(&mut self, context: &mut Context<'_>) {
         let uplink = context.requests.uplinks.of(self.account);
         if !uplink.is_congested() {
@@ -173,6 +175,7 @@ impl Agent {
     fn flush(&mut self, index: u8, kind: Kind, context: &mut Context<'_>) {
         let has_links = context.settings.options.has_peers();
         let uplink = context.requests.uplinks.of(self.account);
+        // A long flush to one store is interleaved with heartbeats to the others.
         let beats = if has_links {
             uplink.heartbeats_for_other_stores(index)
         } else {
@@ -339,7 +342,8 @@ impl Agent {
         if frame.kind == Kind::Layout {
             return self.handle_layout(frame.record(), context);
         } else if index == 0 && !frame.is_empty() && !uplink.lease.is_offered() {
-            // Cleared again if this frame contains the store's welcome.
+            // Cleared again if this frame contains the store's welcome (its first event, which
+            // offers a lease).
             uplink.outage.has_old_store = true;
         }
         let store = uplink.store(index);
@@ -457,7 +461,7 @@ impl Role for Agent {
         Ok(bytes.len())
     }
 
-    /// Drains the session store's frames from the sink. The session store's credit bounds this
+    /// Drains the session store's frames from the sink. The channel's flow control bounds this
     /// work.
     fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
         let slot = self.endpoint.id.slot;
@@ -503,7 +507,7 @@ impl Role for Agent {
         if uplink.connections > 0 || uplink.stores.iter().any(has_work) {
             self.used_at = now;
         } else if now.since(self.used_at) >= idle_max {
-            // No failure: the agent has no devices and no work.
+            // No failure: the agent has no MQTT clients and no work.
             return Err(CloseReason::ClientClosed);
         }
         // A pause of this server does not count as silence from the session store.

@@ -1,4 +1,5 @@
-//! Handles `CONNECT` and `AUTH`, up to `CONNACK`. *Per connection.*
+//! Handles `CONNECT` and `AUTH`, up to `CONNACK`, for a *device* (an MQTT client). *Per
+//! connection.*
 //!
 //! The password doubles as the server's auth token, or as the user JWT in operator mode. With the
 //! authentication method [`NKEY_METHOD`], a client signs a nonce, as NATS clients do.
@@ -50,6 +51,7 @@ impl Client {
         context.router.charge(price::CONNECT);
         self.active_at = context.now;
         let read = device_of(&mut self.device).read_connect(&mut self.user, body, context);
+        // `parsed` is `true` if the client wants to sign a nonce. Otherwise, log in at once.
         if !read
             .map_err(|fault| device_of(&mut self.device).fail(&mut self.user, fault, context))?
         {
@@ -117,8 +119,9 @@ impl Client {
             .is_some_and(|it| it.stage == Stage::LoggingIn)
     }
 
-    /// Claims the session of a device that has logged in. With grants, it may first have to look up
-    /// which stream would store its will.
+    /// Claims the session of a device that has logged in, that is, asks the session store for
+    /// ownership of its client ID. A device with grants may first have to look up which stream
+    /// would store its will.
     pub(in crate::session::client) fn admit_device(
         &mut self,
         context: &mut Context<'_>,
@@ -182,8 +185,8 @@ impl Client {
                 context,
             ));
         } else if uplink.outage.is_cut_off && !self.device().is_clean() {
-            // The claim would be queued, and later displace the connection that the client has
-            // since made elsewhere.
+            // The store is unreachable. A queued claim would arrive late, and displace any
+            // connection that the client has since made elsewhere.
             return Err(device_of(&mut self.device).fail(&mut self.user, NO_ANSWER, context));
         }
         uplink.connections += 1;
@@ -234,11 +237,13 @@ fn take_credentials(
     } else {
         options.user = connect.user.into();
     }
+    // Every JWT starts with `eyJ`, the Base64 of its opening `{"`.
     if takes_tokens && password.starts_with(b"eyJ") {
         options.jwt = Secret::of_bytes(password.to_vec());
     } else if !password.is_empty() {
         options.password = Secret::of_bytes(password.to_vec());
-        // If both had the same text, the user name would be treated as a secret.
+        // Also try the password as a token, unless it equals the user name, which would then be
+        // treated as a secret.
         if password != connect.user.as_bytes() {
             options.token = options.password.clone();
         }
@@ -366,7 +371,7 @@ impl Device {
         }
     }
 
-    /// Sends `CONNACK` and opens the window, once the device has its session.
+    /// Sends `CONNACK` and opens the send window, once the device has its session.
     pub(super) fn accept_device(
         &mut self,
         user: &mut ConnectedUser,

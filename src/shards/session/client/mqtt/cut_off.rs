@@ -1,10 +1,11 @@
 //! Serves clean sessions on a server that is *cut off*: its session store is on another server, and
 //! has been silent for `js_api_timeout` (docs/decisions/0041). *Control path.*
 //!
-//! The agents that can still reach each other exchange [`Notice`]s. A device announces its client
-//! ID, and the later of two connections wins. An agent that starts during the outage asks the
-//! others for the filters. When the session store returns, each device claims its ID there, with
-//! the time at which it connected.
+//! An *agent* represents an account's MQTT clients on one shard. The agents that can still reach
+//! each other exchange [`Notice`]s. A device (an MQTT client) announces its client ID, and the
+//! later of two connections wins. An agent that starts during the outage asks the others for the
+//! topic filters of the persistent sessions. When the session store returns, each device claims its
+//! ID there, with the time at which it connected.
 //!
 //! Invariants
 //! - If two connections with the same client ID learn of each other, exactly one is closed.
@@ -34,11 +35,13 @@ use trunkline_routing::interest::Memo;
 pub(super) const ANNOUNCEMENT_WAIT: Duration = Duration::from_millis(25);
 /// Maximum number of pending announcements. Beyond it, ID conflicts are left to the session store.
 const RIVALS_MAX: usize = 1 << 16;
-/// While more than this is queued for the session store, it is not told of connections that came
-/// and went. This leaves capacity for retained messages.
+/// While more than this many bytes are queued for the session store, transient connections (those
+/// that opened and closed during the outage) are not reported to it. This leaves capacity for
+/// retained messages.
 const VISITS_BYTES_MAX: u64 = 1 << 20;
 
-/// The outage state of an uplink whose session store may become unreachable.
+/// The outage state of an uplink (an agent's channels to its session stores) whose session store
+/// may become unreachable.
 #[derive(Debug, Default)]
 pub(crate) struct Outage {
     pub(super) is_cut_off: bool,
@@ -46,12 +49,13 @@ pub(crate) struct Outage {
     pub(super) has_old_store: bool,
     /// The client ID hash and handle of each connection.
     pub(super) by_id: BTreeSet<(u64, u64)>,
-    /// Connections whose client ID was announced by a rival: the connection's handle, and the
-    /// rival's rank.
+    /// Connections whose client ID another connection has announced: the local connection's handle,
+    /// and the other one's rank.
     pub(crate) rivals: VecDeque<(u64, Rank)>,
 }
 
-/// Orders the connections of one client id: the time of the announcement, then the token.
+/// Orders the connections of one client id: the time of the announcement, then the connection's
+/// random token.
 pub(crate) type Rank = (u64, u64);
 
 /// Whether an account's session store can become unreachable while this server runs.
@@ -88,7 +92,8 @@ pub(super) fn wall_of(context: &Context<'_>) -> u64 {
 }
 
 impl Uplink {
-    /// The wall-clock time for a message that must wait for its subject's store, otherwise 0.
+    /// Returns `wall` in nanoseconds if the store for `subject` is unavailable, so that the message
+    /// must wait. Otherwise returns 0.
     #[inline]
     pub(in crate::session) fn time_if_waiting(&self, subject: &[u8], wall: Duration) -> Added<u64> {
         if self.is_open() || self.stores[usize::from(self.layout.store_of(subject))].is_open {
@@ -104,7 +109,7 @@ impl Uplink {
     }
 
     /// Whether there is capacity to tell the session store of a connection that it never saw, so
-    /// that it discards any earlier session of that client ID, and stores the will.
+    /// that the store discards any earlier session of that client ID, and stores the will.
     pub(super) fn has_room_for_visit(&self, has_will: bool) -> bool {
         if has_will {
             !self.is_congested()
@@ -298,13 +303,14 @@ impl Device {
     ) -> Result<(), Fault> {
         let own = (self.alone_since, self.token);
         if own.1 == rival.1 || self.stage == Stage::Claiming && own.0 == 0 {
-            // A connection that is still waiting will be the later one.
+            // Ignore this connection's own announcement. Also ignore the conflict if this
+            // connection has not announced itself yet, because it will be the later one.
             return Ok(());
         } else if own < rival {
             return self.give_way(user, context);
         }
-        // Announce again: the rival's clock may be behind, and it may have connected after our
-        // first announcement.
+        // Announce again: the other server's clock may be behind, and the other connection may have
+        // been made after our first announcement.
         self.announce_id(user, context);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! A device's topic filters, and their subscriptions in the router. *Per subscription.*
+//! An MQTT client's topic filters, and their subscriptions in the router. *Per subscription.*
 //!
 //! Invariant: the filters are sorted by name, and removing a filter removes all its subscriptions.
 
@@ -17,7 +17,7 @@ const FILTERS_MAX: usize = 16_384;
 #[derive(Debug, Default)]
 pub(super) struct FilterSet {
     all: Vec<Filter>,
-    /// The number of the next filter.
+    /// The number of the next filter. Numbers make the sids of a client's filters unique.
     made: u32,
 }
 
@@ -31,8 +31,8 @@ pub(super) struct Filter {
     pub(super) number: u32,
     /// While the filter is suspended, the number that it had when the suspension began.
     pub(super) suspended_as: Option<u32>,
-    /// The filter was added while the server was cut off, and has yet to receive its retained
-    /// messages.
+    /// The filter was added while the server was cut off from the session store, and has yet to
+    /// receive its retained messages.
     pub(super) misses_retained: bool,
 }
 
@@ -137,7 +137,8 @@ impl FilterSet {
         for (part, (subject, sid)) in filter.parts().enumerate() {
             let is_allowed = may_get(user, subject, group, context);
             if part > 0 && !is_allowed {
-                // A permission for `a.>` is enough for `a/#`.
+                // Skip the parent pattern `a` if it is forbidden: a permission for `a.>` is enough
+                // for `a/#`.
                 continue;
             }
             user.subscribe(
@@ -164,6 +165,7 @@ impl FilterSet {
         }
         let number = filter.number;
         let filters = &mut self.all;
+        // Allocate the first filter exactly, instead of `Vec`'s minimum capacity.
         filters.reserve_exact(usize::from(filters.is_empty()));
         filters.insert(place.unwrap_or_else(|free| free), filter);
         Ok((number, place.is_err()))
@@ -180,9 +182,9 @@ impl FilterSet {
         filter
     }
 
-    /// Removes a shared filter without a queue from the router, and returns whether it did. If the
-    /// other members have a queue, the filter would otherwise also receive their messages until the
-    /// session store reports that.
+    /// Removes a shared filter without a queue from the router, and returns whether it did. The
+    /// other members of the group may have a queue in the session store. Until the store has
+    /// reported whether they do, the filter must not also receive their messages from the router.
     pub(super) fn suspend(
         &mut self,
         user: &mut ConnectedUser,

@@ -15,12 +15,12 @@
 //! | `connect` | `CONNECT` and `AUTH`, up to `CONNACK` |
 //! | `publish` | `PUBLISH` and acknowledgements |
 //! | `subscribe`, `filters` | `SUBSCRIBE` and `UNSUBSCRIBE`; the resulting filters |
-//! | `output` | packets for the client, and holds on its deliveries |
+//! | `output` | packets for the client, and pausing its deliveries |
 //! | `retainers` | the publishers of retained messages, and whether they may still publish |
 //! | `session_store` | claiming the session, and events from the store |
 //! | `requests` | other store requests, and the responses that wait for them |
 //! | `cut_off` | clean sessions while the store is unreachable |
-//! | `spread` | one session across several stores |
+//! | `multi_store` | one session across several stores |
 //! | `agent` | the session that talks to the stores for all devices of an account |
 //! | `uplink` | the channels and lease that the agent shares with its devices |
 //!
@@ -101,25 +101,28 @@ pub(crate) struct Device {
     /// Whether the session store tracks the device's subscriptions, because it is persistent or
     /// requested a queue.
     is_kept: bool,
-    /// Whether the session store supports queues for clean sessions. Older releases do not.
+    /// Whether the session store supports queues for clean sessions. Older releases of the store do
+    /// not.
     can_queue: bool,
     has_assigned_id: bool,
     packet_bytes_max: u32,
     /// The client's limit on unacknowledged messages.
     receive_max: u16,
     terms: SessionSettings,
+    /// A random number that identifies this connection to the session store.
     token: u64,
-    /// The uplink generation in which the session was claimed, or [`UNCLAIMED`].
+    /// The generation of the agent's channels to the store in which the session was claimed, or
+    /// [`UNCLAIMED`].
     generation: u64,
-    /// The wall-clock time at which the device connected to a server that was cut off. Otherwise 0,
-    /// and reset to 0 once the session store grants the session.
+    /// The wall-clock time at which the device connected to a server that was cut off from the
+    /// session store. Otherwise 0. It is reset to 0 once the session store grants the session.
     alone_since: u64,
     /// When to request the retained messages that the device missed during an outage.
     catches_up_at: Now,
     store_id: u64,
     will: Option<Box<[u8]>>,
     filters: FilterSet,
-    /// Number of pending lists of retained messages.
+    /// Number of outstanding lookups of retained messages.
     scans: u32,
     pending: VecDeque<Pending>,
     /// Number of entries in `pending` that are [`Pending::is_awaited`].
@@ -249,6 +252,7 @@ impl Device {
 
     fn silence_ends_at(&self) -> Now {
         match self.keep_alive {
+            // MQTT allows one and a half times the keep-alive time.
             1.. if self.stage == Stage::Connected => self
                 .heard_at
                 .after(Duration::from_millis(u64::from(self.keep_alive) * 1500)),
@@ -459,7 +463,8 @@ impl Client {
         handled.map_err(|fault| device.fail(user, fault, context))
     }
 
-    /// Closes a connection whose login or permission a reload revoked. Only a device is told why.
+    /// Closes a connection whose login or permission a reload revoked. Only an MQTT client is sent
+    /// `message`.
     pub(super) fn dismiss(&mut self, why: &'static str) -> CloseReason {
         if let Some(device) = &mut self.device {
             device.rare().fault = Some(Fault(Reason::NOT_AUTHORIZED, why));
@@ -561,6 +566,7 @@ impl Device {
         if self.stage < Stage::Connected {
             bytes_max = bytes_max.min(CONNECT_BYTES_MAX);
         }
+        // `G` starts an HTTP `GET`, and 0x16 a TLS handshake.
         let why = match bytes[0] {
             _ if self.stage != Stage::New => "",
             packet::CONNECT => "",
@@ -593,6 +599,7 @@ impl Device {
             }
             self.terms.expiry_seconds = seconds.min(connect::expiry_max(options_of(context)));
         }
+        // A normal disconnect discards the will.
         self.will.take_if(|_| reason == Reason::SUCCESS);
         // No failure: the client has sent `DISCONNECT`.
         CloseReason::ClientClosed
@@ -629,7 +636,7 @@ impl Device {
         reason
     }
 
-    /// Tells the client why its connection is closing, and notifies the session store.
+    /// Sends the client the reason for closing its connection, and notifies the session store.
     pub(super) fn end_device(
         &mut self,
         user: &mut ConnectedUser,

@@ -1,4 +1,5 @@
-//! Writes packets to the outbox of a device, and holds its deliveries back. *Hot path.*
+//! Writes packets to the outbox of an MQTT client, and pauses and resumes its deliveries. *Hot
+//! path.*
 
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
@@ -12,6 +13,7 @@ pub(super) fn send_packet(
     context.router.outboxes.write(user.endpoint.id.slot, write);
 }
 
+/// Ends the pause of both stored and live messages that lasts until `SUBACK` is sent.
 pub(super) fn release_for_suback(user: &ConnectedUser, context: &mut Context<'_>) {
     context
         .router
@@ -22,7 +24,7 @@ pub(super) fn release_for_suback(user: &ConnectedUser, context: &mut Context<'_>
     release_deliveries(user, context);
 }
 
-/// Holds live messages back until [`release_deliveries`].
+/// Queues live messages (those from the router) until `resume_live_deliveries` is called.
 pub(super) fn hold_deliveries(user: &ConnectedUser, context: &mut Context<'_>) {
     let slot = user.endpoint.id.slot;
     context

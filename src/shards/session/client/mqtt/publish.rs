@@ -1,8 +1,9 @@
 //! Handles `PUBLISH` and acknowledgements. *Hot path.*
 //!
 //! A message is routed to current subscribers immediately, as a NATS message. If it is retained, or
-//! has QoS 1 or 2 and may be wanted by a queue, it also goes to the session store, and its
-//! acknowledgement waits for the store. The agent's lease determines which messages no queue wants.
+//! has QoS 1 or 2 and may be wanted by a session's queue, it also goes to the session store, and
+//! its acknowledgement waits for the store. The session store grants this shard a *lease*, which
+//! lets the shard decide by itself that no queue wants a message.
 //!
 //! Invariant: a persistent session's QoS 2 message goes only to the session store, which publishes
 //! it once it is durable. No subscriber therefore receives it twice, even after a crash.
@@ -163,6 +164,7 @@ impl Device {
         ][usize::from(qos)];
         let pending = Pending::now(answer, id, Reason::SUCCESS);
         let is_once = qos == 2 && is_persistent;
+        // A duplicate QoS 2 message is acknowledged, but not published again.
         if qos == 2 && !self.accept_id(id, context)? && !is_persistent
             || is_once && self.holders_of(user, id, context)? != 0
         {
@@ -213,7 +215,8 @@ impl Device {
         };
         envelope.write(properties, headers);
         if qos > 0 && !is_for_store && site_of(envelope.store_id) != 0 {
-            // The session store may not have noticed a JetStream behind a link yet.
+            // No store will copy this message, so record that in its headers. The session store may
+            // not have noticed a JetStream behind a link yet.
             copies::note_missing(headers);
         }
         if headers.len() + payload.len() > user.member.rules.payload_max {
@@ -385,6 +388,7 @@ impl Device {
             }
             Ack::Puback | Ack::Pubrec | Ack::Pubcomp => {
                 let passed = outboxes.with_window(slot, |window, _, into| window.finish(id, into));
+                // Scanning eight in-flight entries costs one budget step.
                 context.router.charge(passed.unwrap_or(0) / 8);
                 if is_kept {
                     self.send_to_store(
@@ -416,7 +420,7 @@ impl Device {
         if !self.is_persistent {
             return self.respond_in_order(user, pending, context);
         }
-        // If no store holds the identifier, the first one responds.
+        // If no store holds the identifier, the first store responds (bit 0 of the set).
         let holders = To::Stores(self.holders_of(user, id, context)?.max(1));
         (self.spread.iter_mut()).for_each(|spread| spread.free_id(id));
         self.ask(

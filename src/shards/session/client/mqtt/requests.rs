@@ -1,5 +1,5 @@
-//! A device's requests to its session stores, and the responses to its client that wait for them.
-//! *Hot path* of QoS 1 and 2.
+//! The requests that an MQTT connection (a *device*) sends to its session stores, and the responses
+//! to its client that wait for them. *Hot path* of QoS 1 and 2.
 
 use super::Device;
 use super::output::{release_for_suback, send_packet};
@@ -18,8 +18,8 @@ pub(super) struct Pending {
     pub(super) id: u16,
     /// The response's reason code, unless the session store rejects the request.
     pub(super) reason: Reason,
-    /// The session stores that have yet to respond. After them, the response waits for all earlier
-    /// ones.
+    /// The session stores that have yet to respond. Once they have, the response still waits for
+    /// all earlier responses to the client.
     pub(super) asked: Stores,
 }
 
@@ -154,7 +154,8 @@ impl Device {
         if self.pending.is_empty() {
             self.pending = VecDeque::new();
         } else if self.awaited == 0 && !context.requests.uplinks.of(account).is_open() {
-            // Later responses will not wait for the unavailable store, so these must not either.
+            // Later responses will not wait for the unavailable store, so send the ready responses
+            // now instead of behind it.
             context.router.charge(self.pending.len() / 8);
             let all = std::mem::take(&mut self.pending).into_iter();
             let (asked, ready): (VecDeque<_>, _) = all.partition(|it| it.asked != 0);
@@ -246,7 +247,8 @@ impl Device {
             }
             next.reason = reason;
             match next.answer {
-                // MQTT 3.1.1 has no negative acknowledgements.
+                // MQTT 5 reports the failure in the ack. MQTT 3.1.1 has no negative
+                // acknowledgements, so the next arm closes the connection.
                 Answer::Ack(Ack::Puback | Ack::Pubrec) if self.version == Version::V5 => {}
                 Answer::Ack(Ack::Puback | Ack::Pubrec) | Answer::Joined => {
                     self.pending.truncate(place - 1);

@@ -2,7 +2,7 @@
 //! publish it. *Hot path* of retained messages on a server with users.
 //!
 //! The stored message names the user, and the cluster whose configuration defines that user.
-//! Servers of other clusters cannot check it, and deliver it.
+//! Servers of other clusters cannot check that user, so they deliver the message.
 
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
@@ -50,7 +50,8 @@ pub(super) fn is_withdrawn(
         .unwrap_or(content.subject);
     let directory = context.settings.directory(user.endpoint.kind);
     directory.configured(name).is_none_or(|(_, identity)| {
-        // A grant may be for a whole stream, whose subjects are not known here.
+        // A grant may be for a whole stream, whose subjects are not known here. So for a user with
+        // grants, only `publish.deny` counts.
         identity
             .permissions
             .as_ref()

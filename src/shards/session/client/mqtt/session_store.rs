@@ -1,5 +1,7 @@
-//! Claims a device's session at its session stores, and handles their events. *Hot path* of QoS 1
-//! and 2.
+//! Claims the session of a device (an MQTT client) at its session stores, and handles their events.
+//! To *claim* a session is to ask for ownership of its client ID, and a *grant* is a store's
+//! positive response. The *agent* talks to the stores for all devices of an account on this shard.
+//! *Hot path* of QoS 1 and 2.
 
 use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off, id_entry, publish_will, wall_of};
 use super::filters::may_get;
@@ -33,7 +35,8 @@ const DRAIN_CHECKED_EVERY: Duration = Duration::from_millis(5);
 /// its socket before the new connection's `CONNECT` therefore still counts.
 const LAST_READ: Duration = Duration::from_millis(1);
 
-/// Polling interval of a clean session that waits for its agent to determine whether it is cut off.
+/// Polling interval of a clean session that waits for its agent to determine whether this server is
+/// cut off from the session store.
 const CUT_OFF_CHECKED_EVERY: Duration = Duration::from_millis(250);
 /// How long the other agents get to submit their retained messages after a cut-off ends.
 const CATCH_UP_AFTER: Duration = Duration::from_secs(1);
@@ -195,6 +198,7 @@ impl Device {
     ) {
         let is_joining = (self.spread.as_ref()).is_some_and(|it| it.joining.is_some());
         if self.stage == Stage::Claiming && self.alone_since == 0 && !is_joining {
+            // Bit 0 is the first store.
             stores &= 1;
         }
         let is_renewal = self.stage == Stage::Connected && self.alone_since == 0;
@@ -217,9 +221,9 @@ impl Device {
             id: user.profile.options.name.as_bytes(),
             is_clean_start: self.is_clean_start,
             is_renewal,
-            // A store that has lost a session rejects its renewal only if it has an expiry. A clean
-            // session with a queue needs the same treatment, so claim a nonzero expiry. A renewal
-            // does not change the stored settings.
+            // A store that has lost a session rejects its renewal only if the claim has an expiry.
+            // A clean session with a queue needs the same treatment, so claim a nonzero expiry. A
+            // renewal does not change the stored settings.
             terms: SessionSettings {
                 expiry_seconds: self.terms.expiry_seconds.max(self.is_kept.into()),
                 ..self.terms
@@ -228,7 +232,7 @@ impl Device {
                 .will
                 .as_deref()
                 .and_then(|mut bytes| Will::read(&mut bytes)),
-            // The stores share the outbox.
+            // The stores share the outbox, so each gets an equal part of its limit.
             outbox_bytes_max: (context.settings.outbox.pending / uplink.stores.len())
                 .try_into()
                 .unwrap_or(u32::MAX),
@@ -243,6 +247,7 @@ impl Device {
             };
             let bytes = stores.count_ones() as usize * join.subscriptions.len();
             context.router.charge(bytes / price::COPIED);
+            // The first store (bit 0) gets a claim, and all others a join.
             uplink.push(stores & !1, &Request::Join { claim, join });
             stores &= 1;
         }
@@ -293,8 +298,8 @@ impl Device {
         });
     }
 
-    /// Expects `count` lists of retained messages, and holds live messages so that they cannot
-    /// overtake them.
+    /// Expects `count` lookups of retained messages. Pauses live messages until they finish, so
+    /// that no live message overtakes a retained one.
     pub(super) fn expect_scans(
         &mut self,
         user: &mut ConnectedUser,

@@ -1,5 +1,5 @@
-//! The session of a device whose account has several session stores (docs/decisions/0042). *Per
-//! connection.*
+//! The session of a device (an MQTT client) whose account is *spread* over several session stores
+//! (docs/decisions/0042). *Per connection.*
 //!
 //! A new connection claims its session at the first store, and then joins it at the others:
 //!
@@ -43,7 +43,8 @@ pub(super) struct Spread {
     /// The stores that have ever granted the session, and those that have no older messages left.
     known: Stores,
     caught_up: Stores,
-    /// The first store may still await any packet identifier.
+    /// Whether the first store may still await acks for any packet identifier. Otherwise each store
+    /// uses its own range of identifiers.
     has_old_ids: bool,
     /// For each of the client's unreleased QoS 2 messages, the stores that hold its identifier.
     unreleased: BTreeMap<u16, Stores>,
@@ -55,7 +56,7 @@ pub(super) struct Spread {
 pub(super) struct Joining {
     join: Box<[u8]>,
     pub(super) has_session: bool,
-    /// Number of lists of retained messages that an earlier connection left unfinished, over all
+    /// Number of lookups of retained messages that an earlier connection left unfinished, over all
     /// stores.
     scans: u32,
 }
@@ -74,8 +75,8 @@ impl Spread {
         }
     }
 
-    /// The stores that hold one of the client's identifiers. Fails right after a layout change,
-    /// while that is unknown.
+    /// The stores that hold one of the client's identifiers. Fails after a change in the number of
+    /// stores, until every store has granted the session and so reported its identifiers.
     pub(super) fn holders_of(&self, id: u16) -> Result<Stores, Fault> {
         if self.known == self.layout.all() {
             Ok(self.unreleased.get(&id).copied().unwrap_or(0))
@@ -158,6 +159,7 @@ impl Device {
             self.resume_stores(user, context);
             return self.report_shared_filters(user, store, context);
         }
+        // The stamp changes whenever another connection holds the session.
         let stamp = grant.stamp;
         match &mut spread.joining {
             // Another connection has held the session since the first grant.

@@ -1,7 +1,8 @@
 //! Handles `SUBSCRIBE` and `UNSUBSCRIBE` (MQTT 5 §3.8, §3.10). *Per subscription.*
 //!
 //! A filter becomes one NATS subscription, or two if it ends in `/#`. The session store is notified
-//! if the session is in its log, if the filter is shared, or if retained messages are requested.
+//! if it tracks the session in its log, if the filter is shared, or if retained messages are
+//! requested.
 //!
 //! A clean session receives its messages from the router, unless it *asks for a queue*, which it
 //! does:
@@ -43,8 +44,9 @@ fn check_count(filters: Filters<'_>) -> Result<(), Fault> {
 }
 
 impl Device {
-    /// Requests the retained messages of the filters that were added while the server was cut off.
-    /// These filters stay without a queue, because switching would lose messages.
+    /// Requests the retained messages of the filters that were added while the server was cut off
+    /// from the session store. These filters stay without a queue, because switching would lose
+    /// messages.
     pub(super) fn catch_up(
         &mut self,
         user: &mut ConnectedUser,
@@ -55,7 +57,8 @@ impl Device {
             return Ok(());
         }
         let missed = self.filters.take_missing_retained();
-        // With a higher QoS, the session store gives a queue to any session that is in its log.
+        // Request QoS 0 for a tracked session. With a higher QoS, the session store would give it a
+        // queue.
         let qos_max = if self.is_kept { 0 } else { 2 };
         for own in missed {
             context.router.charge(price::LOOK_UP);
@@ -96,7 +99,8 @@ impl Device {
     ) -> Result<(), Fault> {
         let options = SubscriptionOptions(subscription.options);
         if !options.asks_for_queue() && self.awaits_invitation(subscription.group, context) {
-            // With a higher QoS, the session store gives a queue to any session that is in its log.
+            // Report QoS 0. With a higher QoS, the session store would give a queue to any session
+            // that is in its log.
             subscription.options = options.granted(0).0;
         }
         let request = Request::Subscribe {
@@ -151,6 +155,7 @@ impl Device {
         stores: Stores,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
+        // A space in the name separates the pattern from the group of a shared subscription.
         let is_unqueued = |own: &&Filter| own.queued == Queued::None && own.name.contains(&b' ');
         let unqueued = self.filters.iter().filter(is_unqueued);
         let unqueued: Vec<_> = unqueued.map(|own| packed(&own.subscription())).collect();
@@ -161,7 +166,7 @@ impl Device {
                 && SubscriptionOptions(own.options).qos() > 0
                 && !self.awaits_invitation(own.group, context)
             {
-                // The session store would give the subscription a queue unasked.
+                // The session store would give the subscription a queue without being asked.
                 self.join_queue(user, own.group, own.pattern, context)?;
             } else {
                 let pending = Pending::now(Answer::None, 0, Reason::SUCCESS);
@@ -428,8 +433,8 @@ impl Device {
         )
     }
 
-    /// Holds messages back until `release_for_suback`. With several session stores, one may send
-    /// before another has responded.
+    /// Pauses deliveries until `resume_after_suback`. With several session stores, stored messages
+    /// are paused too, because one store may send before another has responded.
     fn hold_for_suback(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let slot = user.endpoint.id.slot;
         let is_spread = self.spread.is_some();

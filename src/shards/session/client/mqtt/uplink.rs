@@ -1,5 +1,7 @@
-//! The state shared by an agent and its connections: a channel to each of their account's session
-//! stores. *Hot path* of QoS 1 and 2.
+//! An *uplink* is the state shared by an account's MQTT agent on this shard and its connections: a
+//! channel to each of their account's session stores. The *agent* is the session that talks to the
+//! stores for those connections. A channel's *generation* ends when the channel is reset. *Hot
+//! path* of QoS 1 and 2.
 //!
 //! Invariants
 //! - Requests are queued while their channel is not open. They are discarded when its generation
@@ -43,15 +45,18 @@ pub struct Uplinks {
 #[derive(Debug)]
 pub(crate) struct Uplink {
     pub(crate) agent: Option<ConnectionId>,
-    /// The layout that the first session store last reported.
+    /// The layout (the number of stores, and which topics each holds) that the first session store
+    /// last reported.
     pub(super) layout: Layout,
     /// Indexed by store.
     pub(crate) stores: Vec<StoreChannel>,
     /// Incremented for each new channel to any store.
     pub(super) generation: u64,
-    /// Granted by the first store, which knows all filters.
+    /// Lets the agent acknowledge messages that no queue wants. Granted by the first store, which
+    /// knows all filters.
     pub(crate) lease: Lease,
-    /// Caches the router's last lookup of the lease's witness subject.
+    /// Caches the router's last lookup of the lease's liveness subject. A subscriber there shows
+    /// that the granting store is running.
     witness_memo: Memo,
     pub(crate) outage: Outage,
     pub(crate) is_due: bool,
@@ -158,7 +163,7 @@ impl Default for Uplink {
 }
 
 impl Uplink {
-    /// The ID by which session stores know the agent.
+    /// The ID by which session stores identify the agent.
     pub(super) fn number(&self) -> u64 {
         self.stores[0].channel.agent
     }
@@ -285,8 +290,9 @@ impl Uplink {
         };
         let gone: BTreeSet<u64> = store.leave_requests.iter().map(token_of).collect();
         let layout = self.layout;
-        // Every old store got its own copy of a claim or leave request. The new stores get the copy
-        // of the will's store, because it records whether the will was published.
+        // Every old store got its own copy of a claim or leave request. The added stores get the
+        // copy that was queued for the will's store, because only that copy records whether the
+        // will was published.
         let heirs = |will: Option<&[u8]>| {
             let further = if will.map_or(0, |it| old_layout.store_of(it)) == index {
                 !before(old_layout.count) | will.map_or(0, |it| 1 << layout.store_of(it))
@@ -329,7 +335,7 @@ impl Uplink {
         }
     }
 
-    /// Stops reading from a connection, until it lifts the hold itself or the channels are no
+    /// Stops reading from a connection, until it lifts the throttle itself or the channels are no
     /// longer congested.
     pub(in crate::session) fn hold(&mut self, sender: Sender, router: &mut Router) {
         router.outboxes.pause(sender, Pause::Held);
