@@ -1,5 +1,6 @@
-//! Requests to the JetStream API. Each is retried until it is answered, because its stream may be
-//! between leaders, so each must be idempotent. *Control path.*
+//! The NATS Streaming adapter's requests to the JetStream API. A stream may be between leaders, so
+//! a request is retried until it gets a response or times out. Every request must therefore be
+//! idempotent. *Control path.*
 
 use super::channels::ChannelCall;
 use super::groups::GroupCall;
@@ -19,8 +20,8 @@ pub(super) const STREAM_NOT_FOUND: u16 = errors::STREAM_NOT_FOUND.err_code;
 pub(super) const CONSUMER_NOT_FOUND: u16 = errors::CONSUMER_NOT_FOUND.err_code;
 pub(super) const NAME_IN_USE: u16 = errors::STREAM_NAME_IN_USE.err_code;
 
-/// Transient errors: no leader, unknown outcome, offline, too many requests. 0 stands for a status
-/// without an error.
+/// Transient errors: no leader, unknown outcome, offline, too many requests. 0 stands for a failure
+/// that has no JetStream error code.
 const TRANSIENT_ERRORS: [u16; 8] = [0, 10008, 10051, 10118, 10119, 10167, 10194, 10195];
 
 const REPEAT_FIRST: Duration = Duration::from_millis(500);
@@ -98,7 +99,7 @@ pub(super) fn read<T: DeserializeOwned>(outcome: Outcome<'_>) -> Result<T, Failu
 }
 
 impl Adapter {
-    /// Sends a request to `$JS.API.<call>`, and returns its number.
+    /// Sends a request to `$JS.API.<api_subject>`, and returns its id.
     pub(super) fn call(&mut self, call: &str, body: Vec<u8>, purpose: Purpose) -> u64 {
         self.request(format!("$JS.API.{call}").into_bytes(), body, purpose)
     }

@@ -1,7 +1,8 @@
 //! Finds, creates and deletes the streams that back channels. *Control path.*
 //!
-//! The adapter learns which channels exist from a list of all streams, and from their advisories.
-//! If an advisory is lost, it queries the stream when the channel is used.
+//! The adapter (which serves NATS Streaming clients) learns which channels exist from a list of all
+//! streams, and from their advisories. If an advisory is lost, it queries the stream when the
+//! channel is used.
 
 use super::calls::{self, Failure, NAME_IN_USE, Outcome, PATIENCE, Purpose, STREAM_NOT_FOUND};
 use super::mapping::{CLIENTS_STREAM, apply_limits, channel_config, channel_of, stream_name};
@@ -25,8 +26,8 @@ pub(super) const TOO_MANY_CHANNELS: &str = "too many channels";
 const TICK: Duration = Duration::from_millis(20);
 /// Interval between two queries about a stream that accepts no messages.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
-/// How long a new channel waits for pending lookups, in case a newly created stream already is that
-/// channel.
+/// How long a new channel waits for pending lookups, in case one of the streams being looked up
+/// already backs that channel.
 const LOOKUP_WAIT: Duration = Duration::from_millis(500);
 const LIST_AGAIN: Duration = Duration::from_secs(1);
 
@@ -52,8 +53,8 @@ pub(super) struct Channels {
 pub(super) struct Channel {
     pub(super) name: String,
     pub(super) stream: String,
-    /// The subject on which the stream accepts messages, and whether it subscribes to exactly that
-    /// subject.
+    /// The subject on which the stream accepts messages, and whether the stream subscribes to
+    /// exactly that subject.
     pub(super) subject: (Vec<u8>, bool),
     state: State,
     call: Option<u64>,
@@ -106,7 +107,7 @@ struct Page {
     total: usize,
     streams: Vec<StreamInfo>,
     consumers: Vec<super::groups::ConsumerInfo>,
-    /// The names of the assets that did not respond.
+    /// The names of the streams or consumers that did not respond.
     missing: Option<Vec<String>>,
 }
 
@@ -182,8 +183,8 @@ impl Channels {
 }
 
 impl Adapter {
-    /// Returns a channel's number, creating its entry if necessary. The channel may not have a
-    /// stream yet.
+    /// Returns a channel's id, creating its entry if necessary. The channel may not have a stream
+    /// yet.
     pub(super) fn channel_for(&mut self, name: &str) -> u64 {
         self.channels.find(name).unwrap_or_else(|| {
             let number = self.new_number();
@@ -351,7 +352,7 @@ impl Adapter {
         true
     }
 
-    /// Advances one slice of the channels that are due.
+    /// Advances one slice (a bounded number) of the channels that are due.
     pub(super) fn serve_channels(&mut self, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
         while let Some(number) = self.channels.due.pop_first() {
@@ -377,6 +378,7 @@ impl Adapter {
             _ if channel.call.is_some() => {}
             State::Missing(since) => self.create_channel(number, now.since(since)),
             State::Open if channel.unsent.is_empty() => self.review_activity(number),
+            // The unsent publishes are making progress.
             State::Open if !is_stuck => {}
             _ if channel.ask_at <= now => self.ask(number, ChannelCall::Info),
             _ => (self.timers).set_at_latest(Timer::Channel(number), channel.ask_at),
@@ -399,7 +401,8 @@ impl Adapter {
         self.channels.get_mut(number).call = Some(call);
     }
 
-    /// Creates the stream of a channel that has had none for `waited`, if anything needs it.
+    /// Creates a channel's stream, if a publish or a subscription needs it. `waited` is how long
+    /// the stream has been known to be missing.
     fn create_channel(&mut self, number: u64, waited: Duration) {
         let own = &self.channels;
         if !own.is_listed || !own.lookups.is_empty() && waited < LOOKUP_WAIT {
@@ -435,7 +438,7 @@ impl Adapter {
         let (folded, _) = own.place_of(number);
         let next = own.admitted.range((folded.clone(), 0)..).next();
         if let Some((_, other)) = next.filter(|(other, _)| *other == folded) {
-            // Programs compare this text, so the typo must stay.
+            // Client applications compare this error text, so the typo must stay.
             return Err(format!(
                 "rejecting channel \"{name}\" because channel \"{}\" alreay exists (different \
                  cases not allowed)",
@@ -531,6 +534,7 @@ impl Adapter {
 
     fn handle_activity(&mut self, number: u64, call: ChannelCall, outcome: Outcome<'_>) {
         let now = self.time.now;
+        // How long the channel has been idle, as far as this response shows.
         let idle = match call {
             ChannelCall::LastMessage => calls::read(outcome).map(|info: StreamInfo| {
                 let last = u64::try_from(info.state.last_ts.nanos()).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Client registration, liveness checks and closing. *Control path.*
+//! Registration of NATS Streaming clients, liveness checks and closing. *Control path.*
 //!
 //! A client is identified by the sequence of its record in the log.
 
@@ -40,6 +40,7 @@ pub(super) struct Client {
     pub(super) heartbeat_inbox: String,
     /// Empty in protocol 0.
     connection: Vec<u8>,
+    /// The ids of the client's subscriptions.
     pub(super) members: BTreeSet<u64>,
     /// Number of consecutive unanswered heartbeats.
     pub(super) failures: u32,
@@ -188,7 +189,8 @@ impl Adapter {
         self.answer(to, &answer);
     }
 
-    /// Removes a client and closes its subscriptions. `reply` is answered once that is durable.
+    /// Removes a client and closes its subscriptions. The response is sent to `reply` once the
+    /// removal is durable.
     pub(super) fn remove_client(&mut self, number: Sequence, reply: Option<Vec<u8>>) {
         let Some(client) = self.clients.all.remove(&number) else {
             return;
@@ -305,6 +307,7 @@ impl Adapter {
         self.wake(Timer::Client(number), self.options.heartbeat_interval);
         let client = self.clients.all.get_mut(&number).expect("it is registered");
         client.awaits_answer = false;
+        // Update the client's subscriptions if it starts or stops failing.
         if (std::mem::replace(&mut client.failures, failures) > 0) != (failures > 0) {
             for member in &client.members {
                 self.groups.set_failing(*member, failures > 0);

@@ -1,8 +1,10 @@
-//! Delivers messages from a consumer to its members, and passes their acks back. *Hot path.*
+//! Delivers messages from a consumer to the members of its group, and passes their acks back. A
+//! member is a NATS Streaming subscription, and its window holds its unacknowledged messages. *Hot
+//! path.*
 //!
 //! A group has one pull request outstanding at a time, sized to the free capacity of its members'
-//! windows. When a message's ack wait expires, it frees its slot, and the consumer redelivers the
-//! same message.
+//! windows. When a message's ack wait expires, its slot in the window is freed, and the consumer
+//! redelivers the same message.
 
 use super::failures::Failed;
 use super::groups::ConsumerInfo;
@@ -34,7 +36,7 @@ const REST: Duration = Duration::from_millis(250);
 const ACK_GRACE: Duration = Duration::from_millis(5);
 const EXPIRIES_A_SLICE: usize = 1024;
 
-/// Minimum and maximum interval for polling absent members.
+/// Minimum and maximum interval for polling absent members, whose inboxes have no subscriber.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
@@ -44,14 +46,14 @@ pub(super) struct Flow {
     /// The number of the group's [`AdapterSubscription::Deliveries`], while a member is present.
     inbox: Option<u32>,
     pull: Option<Pull>,
-    /// How often the byte limit of pulls is doubled, to fit messages stored under a higher
+    /// How many times the byte limit of pulls is doubled, to fit messages stored under a higher
     /// `max_payload`.
     doublings: u32,
     rests_until: Now,
     look_at: Now,
     look_after: Duration,
-    /// Acks that have not been sent yet. The consumer is also sent the time of the highest one, in
-    /// case a crash made it forget these deliveries.
+    /// Acks that have not been sent yet. `highest_ack` is the sequence and time of the highest one.
+    /// The consumer is sent that too, in case a crash made it forget these deliveries.
     acks: Vec<Sequence>,
     highest: (Sequence, u64),
 }
@@ -312,6 +314,7 @@ impl Adapter {
 
     pub(super) fn send_bulk_acks(&mut self, number: u64, what: Bulk, messages: &[Sequence]) {
         for some in messages.chunks(Bulk::MAX) {
+            // `(0, 0)` means that there is no highest ack to report.
             self.send_to_consumer(number, (0, 0), what, some);
         }
     }

@@ -15,7 +15,7 @@ pub(super) enum Failed {
     Heartbeats,
     /// A malformed ping or ack, which gets no error response.
     Decoding,
-    /// A stream did not acknowledge a publish.
+    /// A channel's stream did not acknowledge a publish.
     Storing,
 }
 

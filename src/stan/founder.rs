@@ -1,5 +1,6 @@
-//! Creates the clients stream when no adapter is serving: at the first start, and after it was
-//! deleted. Every server runs a founder. *Control path.*
+//! Creates the stream on which the NATS Streaming adapter runs and records its clients. This is
+//! needed when no adapter is serving: at the first start, and after the stream was deleted. Every
+//! server runs this task, called a *founder*. *Control path.*
 
 use super::calls::{NAME_IN_USE, outcome};
 use super::mapping::{CLIENTS_STREAM, clients_config};
@@ -22,7 +23,7 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const ASK_SELDOM: Duration = Duration::from_secs(5);
 
 /// Errors are reported only after this time. The servers of a cluster start one by one, so earlier
-/// ones are normal.
+/// errors are normal.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 const READY: FounderEffect = FounderEffect::Notice("Streaming Server is ready");
@@ -68,6 +69,7 @@ impl Founder for StreamFounder {
             self.missed_since = Now::NEVER;
             self.ask_at = now;
             self.look_at = now.after(LOOK_WHILE_SERVED);
+            // Log the notice once, when an adapter appears.
             return (!std::mem::replace(&mut self.is_served, true)).then_some(READY);
         }
         self.missed_since = self.missed_since.min(now);

@@ -1,5 +1,5 @@
-//! A *group* is the set of members that share a consumer. It creates, updates and deletes that
-//! consumer, one step at a time. *Control path.*
+//! A *group* is the set of members (NATS Streaming subscriptions) that share a consumer. The group
+//! creates, updates and deletes that consumer, one step at a time. *Control path.*
 
 use super::calls::{self, CONSUMER_NOT_FOUND, Failure, Outcome, Purpose, STREAM_NOT_FOUND};
 use super::channels::StreamInfo;
@@ -53,7 +53,7 @@ pub(super) struct Group {
     pub(super) flow: Flow,
 }
 
-/// A step of a group. The numbers identify the `CloseReply` that waits for it.
+/// A step of a group. The `u64` is the id of the `CloseReply` that waits for the step.
 #[derive(Debug)]
 pub(super) enum Step {
     Join(Join),
@@ -239,7 +239,7 @@ impl Groups {
 }
 
 impl Adapter {
-    /// Finds or creates the group for a member with the options `of`. `restored` is the consumer
+    /// Finds or creates the group for a member with these `options`. `restored` is the consumer
     /// name from the member's record.
     pub(super) fn group_for(
         &mut self,
@@ -284,7 +284,7 @@ impl Adapter {
         self.channels.touch(group.channel);
     }
 
-    /// Advances one slice of the groups that are due.
+    /// Advances one slice (a bounded number) of the groups that are due.
     pub(super) fn serve_groups(&mut self, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
         while let Some(number) = self.groups.due.pop_front() {
@@ -316,6 +316,7 @@ impl Adapter {
             (None, _) if group.windows.members().is_empty() || !is_open || !exists => return,
             (None, _) if !group.is_in_doubt || group.flow.rests(self.time.now) => return,
             (None, _) => GroupCall::Verify,
+            // The member left before its join began.
             (Some(Step::Join(_)), None) => return self.end_step(number, Ok(()), io),
             (Some(Step::Join(_)), _) if !is_open => return,
             (Some(Step::Join(join)), Some(terms)) => match (&group.config, join.start) {
@@ -472,6 +473,7 @@ impl Adapter {
     }
 
     fn refuse_join(&mut self, join: Join, error: &str) {
+        // Not a permanent unsubscribe, and no close reply waits for it.
         self.leave(join.member, false, 0);
         self.reject_subscription(join.reply, error);
     }
@@ -479,6 +481,7 @@ impl Adapter {
     /// Rejects the members that wait to join, except one whose request is in flight.
     pub(super) fn reject_joins(&mut self, number: u64, error: &str) {
         let group = self.groups.get_mut(number);
+        // 1 if the first step has a call in flight, and otherwise 0.
         let kept = group.steps.len().min(group.is_asking.into());
         let mut joins = Vec::new();
         for step in group.steps.split_off(kept) {

@@ -1,8 +1,9 @@
 //! A leader lease that keeps a deposed leader from acting. *Hot path.*
 //!
-//! A server that was frozen finds the requests from that period on its routes before it learns that
-//! another server has served them. The adapter of a replicated stream therefore sends nothing
-//! unless its Raft group has recently confirmed its leadership.
+//! When a frozen server resumes, it reads the requests that queued up on its routes. Only later
+//! does it learn that another server has served them. The NATS Streaming adapter therefore releases
+//! no effects (its outgoing messages and other output) unless its stream's Raft group has recently
+//! confirmed its leadership.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -32,8 +33,9 @@ struct Question {
 }
 
 impl Lease {
-    /// Processes a confirmation, and requests the next one in time. `waiting` is the number of
-    /// pending effects.
+    /// Extends the lease if a confirmation has arrived. Requests the next confirmation if effects
+    /// are waiting and at most half of the lease remains. `pending_effects` is the number of
+    /// unreleased effects.
     #[inline]
     pub(super) fn review(&mut self, log: &mut ServiceLog<'_>, now: Now, waiting: usize) {
         if !log.is_replicated() {

@@ -29,7 +29,7 @@
 //! - No change to a client or a subscription is confirmed before it is durable.
 //! - Losing the adapter's in-memory state never loses a message, because the consumers track what
 //!   is pending.
-//! - Numbers are never reused, so a late response or timer finds nothing.
+//! - Ids are never reused, so a late response or timer finds nothing.
 //!
 //! The other parts of NATS Streaming
 //!
@@ -220,6 +220,7 @@ impl Adapter {
             AdapterSubscription::Inbox => {
                 match self.subjects.read_inbox(message.subject.as_bytes()) {
                     Some((subjects::ACK, member)) => self.handle_ack(member, message.payload),
+                    // "No responders" is not a response to a heartbeat or a probe.
                     _ if message.headers.starts_with(b"NATS/1.0 503") => {}
                     Some((subjects::HEARTBEAT, client)) => self.heartbeat_answered(client),
                     Some((subjects::PROBE, _)) if self.stage == Stage::Probing => self.yield_id(),
@@ -237,6 +238,8 @@ impl Adapter {
             AdapterSubscription::Connects => self.connect(message, io),
             AdapterSubscription::Closes => self.close(message, io),
             AdapterSubscription::Subscribes => self.subscribe(message, io),
+            // The boolean is `is_permanent`: an unsubscribe also deletes a durable, and a close
+            // does not.
             AdapterSubscription::Unsubscribes => self.unsubscribe(message, true, io),
             AdapterSubscription::SubscriptionCloses => self.unsubscribe(message, false, io),
             AdapterSubscription::Advisories => self.handle_advisory(message.subject.as_bytes()),
@@ -244,7 +247,7 @@ impl Adapter {
         }
     }
 
-    /// Runs one slice of the pending work.
+    /// Runs one slice (a bounded amount) of the pending work.
     pub fn run(&mut self, io: &mut Io<'_>) -> Rest {
         self.time = io.time;
         let rest = self.run_slice(io);
@@ -326,8 +329,8 @@ impl Adapter {
         self.begin_heartbeats();
     }
 
-    /// Stops the adapter, and returns the remaining effects for its host, which end its
-    /// subscriptions.
+    /// Stops the adapter, and returns the remaining effects for the JetStream code that runs it.
+    /// They include the removal of its subscriptions.
     pub fn end(mut self) -> VecDeque<StreamEffect> {
         self.effects
             .retain(|effect| !matches!(effect, StreamEffect::Send(_)));
@@ -409,8 +412,7 @@ impl Adapter {
             groups,
             calls,
             last_number,
-            // No invariants to check: entries are looked up by number, and a stale number finds
-            // nothing.
+            // No invariants to check: entries are looked up by id, and a stale id finds nothing.
             records: _,
             publishes: _,
             departures: _,

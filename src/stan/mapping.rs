@@ -25,7 +25,7 @@ pub const CLIENT_KEY: &str = "stan.client";
 pub const DURABLE_KEY: &str = "stan.durable";
 pub const GROUP_KEY: &str = "stan.group";
 
-/// The header that stores a message's reply subject, which few programs set.
+/// The header that stores a message's reply subject. Few applications set a reply subject.
 pub const REPLY_HEADER: &str = "Stan-Reply";
 
 /// The bytes that a stream accounts per message, in addition to its subject, headers and payload.
@@ -39,7 +39,7 @@ const NAME_BYTES_MAX: usize = 200;
 /// Determines which subscriptions share a consumer.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity<'a> {
-    /// Relevant only without a group.
+    /// Relevant only if `group` is empty.
     pub client: &'a str,
     pub durable: &'a str,
     pub group: &'a str,
@@ -92,6 +92,7 @@ fn common_config(options: &Streaming) -> StreamConfig {
 /// from those last applied. Returns whether `config` changed.
 pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bool {
     let limits = channel_of(config).map(|channel| options.limits_of(channel));
+    // Stores a metadata value, and returns whether it changed.
     let mut is_new = |key: &str, value: String| {
         config.metadata.insert(key.to_owned(), value.clone()) != Some(value)
     };

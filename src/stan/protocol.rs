@@ -1,5 +1,6 @@
 //! The messages of NATS Streaming: protobuf in the payloads of NATS messages. Fields that no
-//! program uses are omitted. An empty `error` means success. *Hot path* of such clients.
+//! application uses are omitted. An empty `error` means success. *Hot path* of NATS Streaming
+//! clients.
 
 pub use prost::Message;
 
@@ -131,7 +132,7 @@ pub struct UnsubscribeRequest {
     pub client_id: String,
     #[prost(string, tag = "2")]
     pub channel: String,
-    /// The ack inbox, or the inbox.
+    /// Identifies the subscription, by either its ack inbox or its delivery inbox.
     #[prost(string, tag = "3")]
     pub inbox: String,
 }

@@ -41,7 +41,8 @@ pub(super) struct Publishes {
     sent: BTreeMap<u64, Receipt>,
     /// Total size of `sent`, and of the unsent publishes of all channels.
     bytes: u64,
-    /// The last publish's validated reply subject. `last` keeps its buffers for reuse.
+    /// The last publish's validated reply subject. `reusable_publish` is the last decoded publish,
+    /// kept to reuse its buffers.
     last_reply: Vec<u8>,
     last: Publish,
 }
@@ -148,6 +149,8 @@ impl Adapter {
         let is_heard = channel.is_open()
             && (channel.heard_at == self.time.now
                 || match &channel.subject {
+                    // The flag says whether the stream subscribes to exactly this subject, not to a
+                    // wildcard.
                     (subject, true) => io.clients.has_receiver(subject, b""),
                     (subject, false) => io.clients.exists(subject),
                 });
@@ -173,7 +176,8 @@ impl Adapter {
         }));
     }
 
-    /// Sends one slice of a channel's waiting publishes. Returns `true` if they must keep waiting.
+    /// Sends one slice (a bounded number) of a channel's waiting publishes. Returns `true` if they
+    /// must keep waiting, because the stream accepts no messages now.
     pub(super) fn send_unsent(&mut self, number: u64, io: &mut Io<'_>) -> bool {
         let channel = self.channels.get(number);
         if channel.unsent.is_empty() {
@@ -219,6 +223,7 @@ impl Adapter {
 
     /// Forwards a stream's ack or error to the publisher.
     pub(super) fn handle_publish_ack(&mut self, number: u64, answer: &Publication<'_>) {
+        // A successful ack is recognized without parsing its JSON.
         let error = if answer.payload.starts_with(br#"{"stream":"#) {
             String::new()
         } else {
@@ -231,7 +236,8 @@ impl Adapter {
         };
         if let Some(receipt) = self.publishes.sent.remove(&number) {
             self.publishes.bytes -= receipt.bytes;
-            // No failure: JetStream has counted its own rejection.
+            // No failure: an error here is JetStream's rejection, which JetStream has already
+            // counted.
             self.answer(
                 receipt.to,
                 &PublishAck {

@@ -26,7 +26,7 @@ struct ClientRecord {
 pub(super) struct SubscriptionRecord {
     /// The sequence of the client's record.
     pub(super) client: Sequence,
-    /// The member's id, which is the suffix of its ack inbox.
+    /// The id of the member (the subscription), which is the suffix of its ack inbox.
     pub(super) member: u64,
     pub(super) consumer: String,
     pub(super) terms: MemberOptions,
@@ -98,7 +98,7 @@ impl Adapter {
         !self.records.placed.is_empty() || self.lease.awaits_log()
     }
 
-    /// Recovers one slice of the records.
+    /// Recovers one slice (a bounded number) of the records.
     pub(super) fn load_some(&mut self, mut from: Sequence, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
         while !io.log.meter.has_reached(slice) {
@@ -120,6 +120,8 @@ impl Adapter {
         Rest::More
     }
 
+    /// Restores a client or a subscription from its record. Returns `None` if the record is
+    /// invalid.
     fn load(&mut self, sequence: Sequence, subject: &[u8], payload: &[u8]) -> Option<()> {
         if subject == CLIENT {
             let record: ClientRecord = serde_json::from_slice(payload).ok()?;
@@ -150,6 +152,7 @@ impl Adapter {
             io.log.remove(record, io.time);
             own.removals.pop_front();
         }
+        // All changes are in the log now, so the deferred actions wait for its current end.
         if own.removals.is_empty() && self.departures.is_empty() {
             let end = io.log.end();
             own.placed

@@ -1,4 +1,4 @@
-//! Data for the monitor about clients and subscriptions, which only the adapter has.
+//! Data for the monitor about clients and subscriptions, which only the NATS Streaming adapter has.
 
 use super::Adapter;
 use super::subjects::ACK;
@@ -35,7 +35,8 @@ pub struct SubscriptionReport {
     pub max_in_flight: u32,
     /// In seconds.
     pub ack_wait: u32,
-    /// 0 if this adapter has sent the subscription nothing.
+    /// The highest sequence that this adapter has sent to the subscription, or 0 if it has sent
+    /// nothing.
     pub last_sent: u64,
     pub pending: u32,
 }

@@ -1,4 +1,6 @@
-//! Runs the adapter as the service of the clients stream. *Hot path* of these clients.
+//! Runs the NATS Streaming adapter as the service of the clients stream. A service is a state
+//! machine that keeps its data in a stream's log, and runs on that stream's leader. *Hot path* of
+//! NATS Streaming clients.
 
 use super::founder::StreamFounder;
 use super::mapping::CLIENTS_STREAM;
@@ -38,7 +40,7 @@ impl ServiceFactory for StanFactory {
     }
 }
 
-/// The adapter, if it runs on this host.
+/// The adapter, if it runs in this account on this shard.
 pub fn adapter_in(jetstream: &JetStreamAccount) -> Option<&Adapter> {
     jetstream
         .service::<StanService>(CLIENTS_STREAM)?
@@ -55,6 +57,8 @@ struct StanService {
 }
 
 impl StanService {
+    /// Calls `f` if the adapter is running, and deducts the adapter's memory growth from the
+    /// allowance.
     #[inline]
     fn with_adapter<T>(
         &mut self,

@@ -1,5 +1,5 @@
-//! The subjects that the adapter subscribes to, and those it may send to. *Hot path* of its
-//! clients.
+//! The subjects that the NATS Streaming adapter subscribes to, and those it may send to. *Hot path*
+//! of its clients.
 
 use super::TEXT_BYTES_MAX;
 use data_encoding::HEXLOWER;
@@ -47,7 +47,8 @@ impl AdapterSubscription {
         AdapterSubscription::Presence,
     ];
 
-    /// Converts to the id by which the host knows the subscription.
+    /// Converts to the id by which the host (the JetStream code that runs the stream) knows the
+    /// subscription.
     pub(super) fn for_host(self) -> stream::StreamSubscription {
         let (kind, number, traffic) = match self {
             AdapterSubscription::Connects => (0, 0, Traffic::Registrations),
@@ -113,9 +114,10 @@ pub(super) struct Subjects {
     cluster_id: String,
     discover: String,
     presence: String,
-    /// Includes the trailing dot, as do `inbox` and `own`.
+    /// Includes the trailing dot, as do `inbox_prefix` and `reply_prefix`.
     pub(super) publishes: String,
-    /// Stable across restarts and replicas. Permissions for inboxes cover it.
+    /// Stable across restarts and replicas. It starts with `_INBOX.`, so the usual permissions for
+    /// inboxes cover it.
     inbox: String,
     /// Different for each start of the adapter.
     own: String,
@@ -193,6 +195,7 @@ impl Subjects {
     }
 }
 
+/// Builds `prefix`, followed by the kind byte and `number` as 16 hex digits.
 fn numbered(prefix: &str, kind: u8, number: u64) -> String {
     let mut subject = String::with_capacity(prefix.len() + 17);
     subject.push_str(prefix);

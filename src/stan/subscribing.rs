@@ -57,7 +57,7 @@ pub(super) struct MemberOptions {
 /// Members that are leaving, and the requests that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct Departures {
-    /// The members of removed clients, each with the number of its close reply.
+    /// The members of removed clients, each with the id of its close reply.
     members: VecDeque<(u64, u64)>,
     close_replies: BTreeMap<u64, CloseReply>,
 }
@@ -121,8 +121,8 @@ impl Adapter {
         self.groups.get_mut(group).steps.push_back(Step::Join(join));
     }
 
-    /// Validates a request, and returns its client and options. Also removes a durable that the
-    /// request replaces.
+    /// Validates a request, and returns its client and options. If the request replaces the member
+    /// of a durable subscription, that member is removed.
     fn check(
         &mut self,
         request: &SubscriptionRequest,
@@ -157,6 +157,7 @@ impl Adapter {
             let members = same.map(|group| self.groups.get(group).windows.members());
             if let Some(&earlier) = members.and_then(|all| all.keys().next()) {
                 require(self.options.replaces_durables, DUPLICATE_DURABLE)?;
+                // Keep the durable consumer. No close reply waits for this removal.
                 self.leave(earlier, false, 0);
                 return Ok((client, terms));
             }
@@ -265,6 +266,7 @@ impl Adapter {
 
     /// Queues the subscriptions of a removed client for closing.
     pub(super) fn depart(&mut self, members: BTreeSet<u64>, reply: Option<Vec<u8>>) {
+        // The extra count is settled below, so a client without members gets its response too.
         let close_reply = reply.map_or(0, |to| self.begin_close_reply(to, members.len() + 1));
         let members = members.into_iter().map(|member| (member, close_reply));
         self.departures.members.extend(members);

@@ -1,4 +1,4 @@
-//! The adapter's timers.
+//! The NATS Streaming adapter's timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::clock::Now;
@@ -31,8 +31,8 @@ impl Timers {
         }
     }
 
-    /// Sets a timer unless it is already due earlier. For owners that recheck on waking, so that
-    /// firing early is harmless.
+    /// Sets a timer unless it is already due earlier. The timer may thus fire before `at`, so its
+    /// handler must recheck what is due.
     pub(super) fn set_at_latest(&mut self, timer: Timer, at: Now) {
         if self.times.get(&timer).is_none_or(|set| at < *set) {
             self.set(timer, at);

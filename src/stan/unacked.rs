@@ -1,11 +1,12 @@
 //! Tracks each client's unacknowledged bytes. *Hot path* of large messages.
 //!
-//! A window counts messages, and 1,024 large ones exceed what may be pending for a connection. A
-//! client's subscriptions therefore also share a limit in bytes.
+//! Each member (subscription) has a window that limits its unacknowledged messages by count.
+//! However, 1,024 large messages exceed what may be pending for a connection. A client's
+//! subscriptions therefore also share a limit in bytes.
 //!
-//! Invariant: a member is held back only while it has unacknowledged messages of its own. No
-//! subscription can therefore starve another, and a member that is held back need not be notified
-//! of the others' acks.
+//! Invariant: a member is throttled only while it has unacknowledged messages of its own. No
+//! subscription can therefore starve another, and a throttled member need not be notified of the
+//! others' acks.
 
 use std::collections::BTreeMap;
 use trunkline_log::Sequence;
@@ -14,8 +15,8 @@ use trunkline_log::Sequence;
 /// counted, so small messages cost nothing here.
 pub(super) const OWN_BYTES: usize = 64 << 10;
 
-/// A client may have `max_pending` divided by this. At three quarters of `max_pending`, publishers
-/// are stalled.
+/// A client's limit is `max_pending` divided by this. At three quarters of `max_pending`,
+/// publishers are stalled.
 const PENDING_PART: usize = 2;
 
 #[derive(Debug, Default)]

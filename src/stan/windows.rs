@@ -1,12 +1,12 @@
-//! The members of a group, their in-flight windows, and which member holds which message. *Hot
-//! path.*
+//! The members of a group (the subscriptions that share a consumer), their in-flight windows, and
+//! which member holds which message. *Hot path.*
 //!
 //! Invariants
 //! - No member holds more messages than its window allows. A message leaves the window when its ack
 //!   wait expires.
 //! - A member has no capacity while its client has too many unacknowledged bytes (`unacked`).
-//! - `ready` contains exactly the members that are present and have capacity, and `room` is the sum
-//!   of that capacity.
+//! - `ready` contains exactly the members that are present and have capacity, and `capacity` is the
+//!   sum of that capacity.
 
 use super::subscribing::MemberOptions;
 use super::unacked::{OWN_BYTES, Unacked};
@@ -43,13 +43,13 @@ pub(super) enum Presence {
     Present,
 }
 
-/// The sort key of a ready member: failing, pending count, turn and id. The lowest gets the next
-/// message.
+/// The sort key of a ready member: failing, pending count, `last_delivery` and id. The lowest gets
+/// the next message.
 type Rank = (bool, u32, u64, u64);
 
 #[derive(Clone, Copy, Debug)]
 struct Sent {
-    /// `None` while the message is held.
+    /// `None` while the message is unassigned.
     member: Option<u64>,
     came_at: Now,
     /// When the message was stored.
@@ -68,8 +68,8 @@ pub(super) struct Windows {
     sent: BTreeMap<Sequence, Sent>,
     /// The messages of `sent`, oldest first. May contain stale entries.
     by_age: VecDeque<(Now, Sequence)>,
-    /// Deliveries that no member had capacity for, because one has left since the pull or is held
-    /// back.
+    /// Deliveries that no member had capacity for, because a member has left or was throttled since
+    /// the pull.
     held: BTreeMap<Sequence, Vec<u8>>,
     /// The members whose bytes must be recounted.
     uncounted: BTreeSet<u64>,
@@ -127,6 +127,8 @@ impl Windows {
 
     /// Removes a member, and returns it with its messages in order.
     pub(super) fn remove(&mut self, id: u64) -> (Member, Vec<Sequence>) {
+        // A joining member has no capacity, so this removes it from `ready`, `absent` and the
+        // totals.
         self.change(id, |member| member.presence = Presence::Joining);
         let member = self.members.remove(&id).expect("it was just changed");
         self.uncounted.remove(&id);
@@ -141,6 +143,7 @@ impl Windows {
         (member, own)
     }
 
+    /// Applies `change` to a member, and updates the sets and totals that are derived from it.
     #[inline]
     pub(super) fn change(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
         let member = self.members.get_mut(&id).expect("it is a member");
@@ -166,8 +169,8 @@ impl Windows {
         }
     }
 
-    /// Recounts the bytes of members that have received or acknowledged large messages, and holds
-    /// them back while their clients are at `bytes_max`.
+    /// Recounts the bytes of members that have received or acknowledged large messages, and
+    /// throttles them while their clients are at `bytes_max`.
     #[inline]
     pub(super) fn count_bytes(&mut self, unacked: &mut Unacked, bytes_max: usize) {
         while let Some(id) = self.uncounted.pop_first() {
@@ -222,6 +225,7 @@ impl Windows {
             self.change(id, |member| member.release(&earlier));
         }
         self.held.insert(sequence, delivery);
+        // Purge the stale entries once they outnumber the live ones.
         if self.by_age.len() > 2 * self.sent.len() + 64 {
             let sent = &self.sent;
             (self.by_age).retain(|(at, it)| sent.get(it).is_some_and(|it| it.came_at == *at));
@@ -229,7 +233,7 @@ impl Windows {
         self.by_age.push_back((now, sequence));
     }
 
-    /// Assigns the next held delivery to a member with capacity, and returns both.
+    /// Assigns the next unassigned delivery to a member with capacity, and returns both.
     #[inline]
     pub(super) fn next_delivery(
         &mut self,
