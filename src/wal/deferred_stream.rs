@@ -1,15 +1,17 @@
 //! One stream whose commit batches may be deferred to the WAL, and its file operations that must
 //! wait for them. *Hot path.*
 //!
-//! A stream is *settled* when its segment contains all of its bytes, and *forgotten* when a replay
-//! would not write to its files.
+//! A commit batch is a stream's append to its segment file. *Deferring* it means writing it to the
+//! shared write-ahead log (WAL) first, and to the segment later. Until then, its bytes are
+//! *pending*. A plain *batch* is one write of the WAL. A stream is *settled* when its segment
+//! contains all of its bytes, and *forgotten* when a replay would not write to its files.
 //!
 //! Invariants
 //! - The segment bytes that a replay would write never change, so a replay is idempotent.
 //! - A deferred commit batch is complete once either the WAL or the segment has it. With
-//!   `durability: written`, the early log is enough. Until the WAL also has such a batch, the
-//!   stream's files lose nothing and receive no later bytes, so a power loss can only truncate
-//!   them.
+//!   `durability: written`, the early log (an unsynced copy of the WAL's next records) is enough.
+//!   Until the WAL also has such a batch, the stream's files lose nothing and receive no later
+//!   bytes, so a power loss can only truncate them.
 //! - Nothing is deferred while an operation is waiting, so no operation waits for long.
 
 use crate::early_log::EarlyLog;
@@ -24,7 +26,8 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileNumber, FileOp, StreamDirectory, Ticket, Work};
 
-/// A stream is settled once this many bytes are pending. It defers at most `WAITING_BYTES_MAX`.
+/// A stream's pending bytes are written to its segment once this many bytes are pending. A stream
+/// defers at most `PENDING_BYTES_MAX`.
 const SETTLE_BYTES: usize = 256 << 10;
 const WAITING_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of one stream's messages that can exist only in the WAL. Each has a record of at
@@ -76,14 +79,15 @@ pub(crate) struct DeferredStream<O> {
     next_floor: Option<u64>,
     /// The deferred commit batch that is not complete yet.
     open: Option<OpenCommit<O>>,
-    /// The number of bytes being written to the segment, and the first batch with later bytes.
+    /// Set while pending bytes are being written to the segment: their number, and the first batch
+    /// with later bytes.
     settling: Option<(usize, u64)>,
-    /// That write, while it waits for the given batch, or else for the next batch that has all
-    /// pending bytes.
+    /// The segment write of `settling`, while it is held back. It waits for the given batch to be
+    /// durable. `None` means the next batch that has all pending bytes.
     held_write: Option<(Chore, Option<u64>)>,
     /// The first early log batch with bytes that are in no WAL batch.
     pub(crate) first_early_only: Option<u64>,
-    /// The WAL batch that contains the other bytes of the early log.
+    /// The WAL batch that contains the early log's bytes from before `first_early_only`.
     flushed_by: u64,
     /// Why the last deferred segment write failed.
     error: Option<FileError>,
@@ -91,10 +95,11 @@ pub(crate) struct DeferredStream<O> {
     pub(crate) settle_at: Now,
     /// The first and last file that a replay would write to, and the batch with the last record.
     recorded: Option<(FileNumber, FileNumber, u64)>,
-    /// A replay would write bytes that do not belong to the log.
+    /// Whether a replay would write bytes that no longer belong to the stream's log.
     has_void_records: bool,
     forget: Forget,
-    /// The erasure after which the WAL's files contain none of this stream's bytes.
+    /// The number of the erasure (a zeroing of the WAL's files) after which those files contain
+    /// none of this stream's bytes.
     pub(crate) clean_after: u64,
     /// The file that a compaction is filling. Any other write into a segment erases a message.
     copy: Option<FileNumber>,
@@ -212,7 +217,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
         !self.is_settled() && self.floor < batch
     }
 
-    /// Rewrites the pending bytes to the WAL.
+    /// Queues the pending bytes to be written to the WAL again, so that older batches can be
+    /// retired.
     pub(crate) fn write_again(&mut self, view: &WalView) {
         if self.next_floor.is_none_or(|floor| floor < view.retiring) {
             self.tail.logged = 0;
@@ -464,7 +470,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
             Watched::Commit { end, settles } => {
                 if settles {
                     self.settled(result.map(|_| ()));
-                    // The pending bytes get their own write before they count as failed.
+                    // If this combined write failed, the pending bytes are retried in a write of
+                    // their own before that counts as an error.
                     self.error = None;
                 }
                 let identity = result.ok().and_then(|bytes| bytes.try_into().ok());
@@ -549,6 +556,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         let needs = chain.iter().map(|order| self.need_of(order));
         let need = needs.max().unwrap_or(Precondition::Nothing);
         if need == Precondition::Settled && self.join(&mut chain, view) {
+            // `true`: this chain also writes the pending bytes to the segment.
             return self.pass(owner, chain, true, effects);
         }
         let is_removal = chain.iter().any(|it| matches!(it.work, Work::RemoveStream));

@@ -1,11 +1,11 @@
 //! The early log: a copy of the records that are acknowledged before their fsync. *Hot path* of
 //! `durability: written`.
 //!
-//! Its file is written through the page cache and never synced, so it survives a crash of the
-//! process but not of the kernel. The WAL writes the same records with its next batch, after which
-//! the copy can be overwritten. The two halves of the file are used alternately. A second file
-//! holds the *marks*: the streams that use the early log, and may therefore lose data with the page
-//! cache.
+//! The early log's file is written through the page cache and never synced, so it survives a crash
+//! of the process but not of the kernel. The WAL writes the same records with its next batch, after
+//! which the copy can be overwritten. The two halves of the file are used alternately. A second
+//! file holds the *marks*: the streams that use the early log, and may therefore lose data with the
+//! page cache.
 //!
 //! ```text
 //! no files ──► log created ──► marks written ──► batches ──► all records synced
@@ -14,7 +14,8 @@
 //! ```
 //!
 //! Invariants
-//! - A stream has a durable mark while it has an unsynced record, or is [`Unflushed`].
+//! - A stream has a durable mark while it has an unsynced record, or is listed in
+//!   [`UnflushedStreams`].
 //! - A half is overwritten only after all of its records are synced.
 //! - The early log may reject any record. The record's owner then waits for the fsync.
 
@@ -33,9 +34,11 @@ use trunkline_base::clock::Now;
 pub(crate) const UNFLUSHED_AGE_MAX: Duration = Duration::from_secs(1);
 /// While the WAL keeps up, only this much of each half is used. The rest absorbs bursts.
 pub const USUAL_HALF_BYTES: usize = 1 << 20;
-/// Limits the size of a batch's buffer. One turn receives less than this.
+/// Limits the size of a batch's buffer. One turn (pass of the shard's event loop) receives less
+/// than this.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// A mark is dropped once its stream has been idle for one such period.
+/// The interval between sweeps of the marks. A mark is dropped once its stream has been idle for a
+/// whole interval.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
 /// After a failed write, owners wait for their fsyncs for this long.
 const PAUSE: Duration = Duration::from_secs(10);
@@ -57,7 +60,7 @@ pub(crate) struct EarlyLog {
     paused_until: Now,
     /// The batch of the current turn.
     open: Option<Batch>,
-    /// The keys of the batch being written.
+    /// The streams and members that have records in the batch being written.
     in_flight: Option<Vec<Key>>,
     buffer: Vec<u8>,
     /// The offset of the next batch, and the end of the current half.
@@ -86,7 +89,8 @@ enum Files {
     None,
     Log,
     LogAndMarks,
-    /// The fsync of an [`Unflushed`] stream has failed, so the kernel may drop its pages. If
+    /// The log file was truncated on purpose. This is done after the fsync of a stream in
+    /// [`UnflushedStreams`] has failed, because the kernel may then drop that stream's pages. If
     /// startup finds a short log, it treats all marked streams as suspect.
     ShortLogAndMarks,
 }
@@ -148,8 +152,8 @@ impl EarlyLog {
         self.retry_at.min(self.sweep_at)
     }
 
-    /// Whether a stream may currently be acknowledged before its fsync. If it has no mark, one is
-    /// created.
+    /// Whether a stream may currently be acknowledged before its fsync. If the stream has no mark,
+    /// one is created, and the result is `false` until that mark is durable.
     pub(crate) fn admits(&mut self, stream: u64, now: Now) -> bool {
         let is_behind = |oldest: &Now| now.since(*oldest) >= UNFLUSHED_AGE_MAX;
         let is_paused = self.is_closing || now < self.paused_until;
@@ -275,7 +279,7 @@ impl EarlyLog {
         self.close();
     }
 
-    /// Drops the marks that are no longer needed, and submits the next chore.
+    /// Drops the marks that are no longer needed, and submits the next background job.
     pub(crate) fn maintain<O>(
         &mut self,
         streams: &Unflushed,

@@ -7,7 +7,8 @@ pub const DIRECTORY: &str = "%wal";
 
 /// Maximum number of files per WAL.
 pub(crate) const SLOTS: u8 = 64;
-/// Two additional slots identify the WAL's early log and its marks.
+/// Two additional slots identify the WAL's early log (an unsynced copy of its newest records) and
+/// the marks file, which lists the streams that use the early log.
 const EARLY_LOG_SLOT: u8 = SLOTS;
 const MARKS_SLOT: u8 = SLOTS + 1;
 /// Maximum size of the marks file.
@@ -18,7 +19,7 @@ pub(crate) const MARKS_KIB: u32 = 256;
 pub struct FileName {
     /// The server run that created the file, counted from 1.
     pub run: u64,
-    /// [`crate::Settings::id`].
+    /// The WAL's id, from its settings.
     pub wal: u64,
     pub slot: u8,
     /// The file's length in KiB.
@@ -65,6 +66,7 @@ impl FileName {
     }
 
     pub(crate) fn half_bytes(self) -> usize {
+        // Half of 1,024 bytes per KiB.
         self.kib as usize * 512
     }
 
@@ -72,8 +74,8 @@ impl FileName {
         u64::from(self.kib) << 10
     }
 
-    /// The name that marks this file as having held nothing that is needed. See
-    /// [`crate::Replay::spare`].
+    /// Returns this name with a length of 0, which marks the file as holding nothing that is
+    /// needed. See [`crate::Replay::unneeded_files`].
     pub fn vacated(self) -> FileName {
         FileName { kib: 0, ..self }
     }

@@ -2,10 +2,10 @@
 //! removed.
 //!
 //! ```text
-//! made ──► spare ──► head ──► used      The head receives the batches. A used file is retired
+//! new  ──► spare ──► head ──► used      The head receives the batches. A used file is retired
 //!           │ ▲                 │       when no member and no stream needs its batches.
 //!           │ └──── retired ────┘
-//!           └──► leaving ──► removed
+//!           └──► removing ──► removed
 //! ```
 //!
 //! Invariants
@@ -13,7 +13,8 @@
 //!   missing. The last block of the head is reserved for such a batch.
 //! - A file is reused, zeroed or removed only after a durable batch says that it is not needed, and
 //!   is removed only when the newest batch does not list it.
-//! - An erasure *taints* all files that have been written. It is complete when no file is tainted.
+//! - An erasure overwrites deleted data in the files with zeros. It *taints* all files that have
+//!   been written. It is complete when no file is tainted.
 
 use crate::file_name::{FileName, SLOTS};
 use crate::output_queue::{ChorePurpose, OutputQueue};
@@ -29,10 +30,12 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The first write to allocated space also updates metadata. For batches of at least this size,
 /// that costs less than prewriting the space with zeros.
 const LARGE_BATCH_BYTES: u64 = 32 << 10;
-/// With this many files in use, most entries in the oldest one have been stored.
+/// The target number of used files. With this many, most entries in the oldest one have already
+/// been stored in their streams' segments.
 const USED_FILES: usize = 3;
-/// Files grow if one lasts less than this per stream that its retirement forces to flush. They grow
-/// no further, because batches queue in the disk behind the zeros of a new file.
+/// Retiring a file forces some streams to flush. Files grow if one fills up in less than this time
+/// multiplied by the number of such streams. They do not grow more than necessary, because batches
+/// queue in the disk behind the zeros of a new file.
 const LIFE_PER_STREAM: Duration = Duration::from_millis(100);
 /// A file that lasts this long is large enough for any number of streams.
 const LIFE_ENOUGH: Duration = Duration::from_secs(5);
@@ -56,14 +59,14 @@ pub(crate) struct FileRing {
     pace: u64,
     /// Moving average of the batch size.
     batch_bytes: u64,
-    /// Oldest first. The last one is the head.
+    /// The files that have batches, oldest first. The last one is the head.
     used: VecDeque<File>,
     spares: Vec<File>,
     leaving: Vec<File>,
     making: Option<FileName>,
     /// Whether the WAL could not continue without the last file that it requested.
     was_needed: bool,
-    /// Why creating the last file failed, and when.
+    /// Why the last attempt to create a file failed, and when.
     unmade: Option<(FileError, Now)>,
     /// Bit masks of the spares listed in the newest durable batch, and in the batch in flight.
     announced: u64,
@@ -94,7 +97,7 @@ struct File {
     written: u64,
     is_tainted: bool,
     has_failed: bool,
-    /// A chore on this file is in flight.
+    /// A background job on this file is in flight.
     is_busy: bool,
     retry_at: Now,
 }
@@ -119,8 +122,8 @@ impl File {
         1 << self.name.slot
     }
 
-    /// The bytes available for batches. The last block is reserved for the end block of the last
-    /// batch.
+    /// The bytes available for batches. The last block is reserved for the end block, a marker that
+    /// follows the last batch.
     fn room(&self) -> u64 {
         self.name.bytes() - BLOCK_BYTES - self.end
     }
@@ -338,8 +341,9 @@ impl FileRing {
         }
     }
 
-    /// Returns the batch before which everything should be retired now, and whether that is too
-    /// urgent to wait for the owners.
+    /// Returns the number of a batch before which everything should be retired now. The flag says
+    /// whether this is urgent, so that the WAL must not wait for the streams and members to release
+    /// their data.
     pub(crate) fn to_retire(&self, demand: FileDemand) -> Option<(u64, bool)> {
         let head = self.used.back()?;
         let before_head = self.used.len() - 1;
@@ -383,7 +387,7 @@ impl FileRing {
         }
     }
 
-    /// Submits the chores that are due.
+    /// Submits the background jobs that are due.
     pub(crate) fn maintain<O>(
         &mut self,
         demand: FileDemand,
@@ -492,7 +496,7 @@ impl FileRing {
         if is_needed && self.unmade.is_some() {
             // A full disk may still have space for the smallest useful file.
             bytes = bytes.min(self.needed().max(self.file_bytes_min));
-            // Retry immediately if the failed attempt could not use the reserve.
+            // Retry immediately if the failed attempt was not allowed to use the disk's reserve.
             self.unmade = self.unmade.filter(|_| self.was_needed);
         }
         if let Some((_, at)) = self.unmade {

@@ -1,4 +1,5 @@
-//! The on-disk format of a batch. *Hot path.*
+//! The on-disk format of a batch, which is one write of the write-ahead log (WAL). Its records
+//! belong to streams, or to members (replicas in a Raft group). *Hot path.*
 //!
 //! ```text
 //! head:    magic [8] | WAL id u64 | crc u32 of all that follows | body length u32 |
@@ -11,13 +12,15 @@
 //! A batch starts at a block boundary, and is padded with zeros to the end of its last block. It is
 //! position-independent. Only the body is encrypted, and its leading zeros reveal a wrong key.
 //!
-//! Each write ends with an *end block*, which the next batch overwrites. So a replay that finds the
-//! newest batch's end block knows that no later batch was written there. An end block has the
-//! format of a batch without records. It has its own id, and the number, stamp and keys of the
-//! preceding batch. Its spare slots field holds the page cache id instead.
+//! A *key* in the layout above identifies the stream or member of some records. It is unrelated to
+//! the encryption key. Each write ends with an *end block*, which the next batch overwrites. So a
+//! replay that finds the newest batch's end block knows that no later batch was written there. An
+//! end block has the format of a batch without records. It has its own id, and the number, stamp
+//! and keys of the preceding batch. Its spare slots field holds the page cache id instead.
 //!
-//! The batches of the early log follow each other without padding. They use the inverted WAL id and
-//! their own numbering, and their stamp is the number of the WAL's next batch.
+//! The batches of the early log (an unsynced copy of the newest records) follow each other without
+//! padding. They use the inverted WAL id and their own numbering, and their stamp is the number of
+//! the WAL's next batch.
 //!
 //! ```text
 //! marks:   crc u32 of all that follows | page cache u64 | streams u64
@@ -84,6 +87,7 @@ pub(crate) struct Marks {
 }
 
 impl Marks {
+    /// The marks file holds 128 ids per KiB, less space for the checksum and the page cache id.
     pub(crate) const STREAMS_MAX: usize = MARKS_KIB as usize * 128 - 2;
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
@@ -110,11 +114,13 @@ pub(crate) struct Head {
     pub(crate) oldest: u64,
     /// A bit mask of the slots of the other files that may contain later batches.
     pub(crate) spares: u64,
-    /// No record in this or an earlier batch has a later stamp.
+    /// An upper bound on the stamps in this and all earlier batches. Stamps order the state records
+    /// of members.
     pub(crate) stamp: u64,
-    /// The members of all earlier runs are superseded.
+    /// Whether this batch supersedes the member records of all earlier server runs.
     pub(crate) supersedes: bool,
-    /// `false` for releases before 0.6, and in the early log.
+    /// Whether an end block follows the batch. `false` for releases before 0.6, and in the early
+    /// log.
     pub(crate) has_end_block: bool,
     /// The lower 32 bits of the id of the page cache through which the batch was written.
     pub(crate) page_cache: u32,
@@ -194,6 +200,7 @@ impl Batch {
         buffer.clear();
         // The buffer never grows afterwards, so the batch stays aligned.
         buffer.reserve_exact(room.max(BLOCK) + 2 * BLOCK);
+        // The offset of the first block-aligned address in the buffer.
         let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK;
         buffer.resize(start, 0);
         begin_body(&mut buffer, previous);
@@ -272,7 +279,7 @@ impl Batch {
         self.buffer.number(stamp);
     }
 
-    /// `numbers` are the offset, and the anchor's identity and checksum.
+    /// Adds a [`Record::Commits`]. `numbers` are its `offset`, `identity` and `checksum`.
     pub(crate) fn commits(&mut self, stream: u64, label: &[u8], numbers: [u32; 3], data: &[u8]) {
         self.begin(COMMITS, stream);
         self.buffer.string(label);

@@ -1,11 +1,13 @@
 //! A shard's write-ahead log (WAL). Everything that must become durable soon shares one write.
 //!
-//! The WAL holds the entries and votes of the shard's Raft members, and the small commit batches of
-//! its unreplicated streams. It is sans-IO: [`Wal`] emits I/O requests, and [`Reader`] is given
-//! bytes. A running WAL never reads its files. It keeps all live data in memory, so it can rewrite
-//! anything to free its oldest file, regardless of what the owners do.
+//! The WAL holds the entries and votes of the shard's Raft members (its replicas of streams), and
+//! the small commit batches (appends to segment files) of its unreplicated streams. It is sans-IO:
+//! [`Wal`] emits I/O requests, and [`ReplayReader`] is given bytes. A running WAL never reads its
+//! files. It keeps all live data in memory, so it can rewrite anything to free its oldest file,
+//! regardless of what the owners (the streams and members that submit data) do.
 //!
-//! In this crate, a *segment* always means a stream's file, and never one of the WAL's.
+//! In this crate, a *segment* always means a stream's file, and never one of the WAL's. A plain
+//! *batch* is one write of the WAL. A *run* is one execution of the server process.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -24,8 +26,8 @@
 //! Invariants
 //! - A batch never overwrites a block of a batch that is still needed.
 //! - After a crash, a member is in the state that one of its updates left it in, and no older than
-//!   the last update that was reported as durable. After corruption, either that holds or the
-//!   member is reported as lost or suspect.
+//!   the last update that was reported as durable. After corruption, either the same is true, or
+//!   the member is reported as lost or suspect.
 //! - Anything reported as written survives a crash of the process. If it may have been lost with
 //!   the kernel, its stream is reported as suspect.
 #![forbid(unsafe_code)]

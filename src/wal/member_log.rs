@@ -1,8 +1,9 @@
-//! One member's in-memory state in the WAL, and the records that it writes. *Hot path.*
+//! One Raft member's in-memory state in the WAL, and the records that it writes. *Hot path.*
 //!
-//! Updates change the in-memory state immediately. A batch takes the entries that are not in the
-//! files yet, and then the state, which makes them take effect. So pending updates are coalesced,
-//! and an update that spans several batches is atomic.
+//! Updates change the in-memory state immediately. A batch (one write of the WAL) takes the entries
+//! that are not in the files yet, followed by a state record. The entries only take effect with
+//! that state record. So pending updates are coalesced, and an update that spans several batches is
+//! atomic.
 
 use crate::early_log::EarlyLog;
 use crate::format::{Batch, ENTRY_BYTES_MAX, RECORD_BYTES_MAX};
@@ -21,7 +22,7 @@ pub(crate) struct MemberLog {
     written: usize,
     /// Orders this member's records across all WALs. A rewritten record keeps its stamp.
     pub(crate) stamp: u64,
-    /// Only an `End` record remains of the member.
+    /// Whether the member has been removed, so that only an `End` record remains of it.
     pub(crate) is_ended: bool,
     /// The oldest batch that the member's entries, or its newest state in the files, depend on.
     pub(crate) floor: u64,
@@ -49,7 +50,8 @@ impl MemberLog {
         self.bytes + (beside + RECORD_BYTES_MAX) as u64
     }
 
-    /// The index and term of the entry before position `place`.
+    /// The index and term of the entry before `entries[position]`. For position 0, that is the
+    /// base.
     fn before(&self, place: usize) -> (u64, u64) {
         let (index, term) = self.state.base;
         let entry = place.checked_sub(1).map(|place| &self.entries[place].entry);
@@ -74,8 +76,9 @@ impl MemberLog {
         }));
     }
 
-    /// Copies an update's entries to the early log, if a replay would append them to the member in
-    /// its current state. Returns the number of their early log batch.
+    /// Copies an update's entries to the early log (an unsynced copy of new records), but only if a
+    /// replay would append them to the member in its current state. Returns the number of their
+    /// early log batch.
     pub(crate) fn write_early(
         &self,
         stream: u64,
@@ -164,6 +167,7 @@ impl MemberLog {
             if taken < count {
                 return false;
             }
+            // Also skip the entry that ended the run, which needs no rewrite.
             place += count + 1;
         }
         let count = self.entries.len() - self.written;
@@ -176,7 +180,7 @@ impl MemberLog {
         } else {
             batch.state(stream, self.stamp, &self.state, self.before(self.written))
         }
-        // Recompute the floor only when it matters, because that scans all entries.
+        // Recompute `oldest_needed` only when it matters, because that scans all entries.
         if std::mem::take(&mut self.again_before) > 0 || self.floor == 0 {
             let batches = self.entries.iter().map(|held| held.batch);
             self.floor = batches.fold(batch.number, u64::min);

@@ -1,11 +1,11 @@
 //! A WAL's Raft members: their updates, their notifications, and their moves to other shards. *Hot
 //! path.*
 //!
-//! Once a member's first update on a new shard is durable, a note asks the previous WAL to end the
-//! member. That WAL responds when its `End` record is durable.
+//! Once a member's first update on a new shard is durable, this WAL asks the previous shard's WAL
+//! to end the member. That WAL responds when its `End` record is durable.
 //!
 //! Invariant: an `End` record keeps being rewritten as long as another WAL or an earlier run may
-//! have a state that it must override.
+//! have a state that the record must override.
 
 use crate::early_log::EarlyLog;
 use crate::format::{Batch, Key};
@@ -19,8 +19,9 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_log::FileError;
 
-/// Erasures are delayed by these times so that they can be batched: for erased messages, and for
-/// deleted streams.
+/// An erasure zeroes the WAL's files to remove deleted data. It is delayed so that several requests
+/// share one. This is the delay for an erased message, and the next constant is the delay for a
+/// deleted stream.
 const ERASE_MESSAGE_AFTER: Duration = Duration::from_millis(100);
 pub(crate) const ERASE_STREAM_AFTER: Duration = Duration::from_secs(3);
 
@@ -28,12 +29,13 @@ pub(crate) const ERASE_STREAM_AFTER: Duration = Duration::from_secs(3);
 pub(crate) struct MemberTable<O> {
     shard: ShardId,
     all: BTreeMap<u64, MemberSlot<O>>,
-    /// The members with something to write. Those in `urgent` are blocking a file's retirement.
+    /// The members with something to write, by stream. Those in `urgent_queue` keep an old file
+    /// from being retired, and the rest are in `queue`.
     urgent: VecDeque<u64>,
     queue: VecDeque<u64>,
     /// The states in the batch in flight.
     sent: Vec<StateInFlight>,
-    /// The latest stamp.
+    /// The latest stamp. Stamps order a member's records across all WALs.
     pub(crate) clock: u64,
     /// Earlier runs have not been superseded yet, so `End` records must be kept.
     keeps_ends: bool,
@@ -51,13 +53,14 @@ struct MemberSlot<O> {
     owner: Option<O>,
     /// The number of the last update, until it is in a batch.
     number: Option<u64>,
-    /// Notes to send once the next state is durable, and the number of unanswered notes.
+    /// Messages to other WALs, to send once the next state is durable. `pending_replies` counts the
+    /// messages that still await a response.
     notes: Vec<(ShardId, Note)>,
     awaited: u32,
     /// The owner was asked to store the entries in batches before this one. 0 if it was not asked.
     asked_before: u64,
     is_queued: bool,
-    /// The base in the files is outdated.
+    /// Whether the base (the last entry stored in segments) has advanced since it was last written.
     is_stale: bool,
     has_had_entries: bool,
     knows_fault: bool,
@@ -191,7 +194,7 @@ impl<O: Copy> MemberTable<O> {
         }
     }
 
-    /// Applies an owner's update. `next` is the number of the next batch.
+    /// Applies an owner's update. `next_batch` is the number of the next batch.
     pub(crate) fn update(
         &mut self,
         owner: O,
@@ -203,6 +206,7 @@ impl<O: Copy> MemberTable<O> {
     ) {
         let stream = update.stream;
         let live_bytes = &mut self.live_bytes;
+        // A `Stored` update causes no write of its own.
         let is_lazy = matches!(update.change, Change::Stored { .. });
         let slot = match &update.change {
             Change::Whole { .. } | Change::End { .. } => {
@@ -309,7 +313,7 @@ impl<O: Copy> MemberTable<O> {
             slot.awaited = slot.awaited.saturating_sub(1);
             return self.drop_if_done(note.stream);
         }
-        // Otherwise the member has moved back here in the meantime.
+        // End the member, unless its stamp shows that it has moved back here in the meantime.
         if slot.log.stamp < note.stamp {
             self.live_bytes -= slot.log.live_bytes();
             slot.log.replace(None);
@@ -425,7 +429,7 @@ impl<O: Copy> MemberTable<O> {
     }
 
     /// Starts making all members independent of the batches before `batch`. Returns the members
-    /// that still depend on them, and how many of those have entries there. If `is_urgent`, those
+    /// that still depend on them, and how many of those have entries in them. If `is_urgent`, those
     /// entries are rewritten.
     pub(crate) fn leave_before(
         &mut self,

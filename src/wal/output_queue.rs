@@ -1,19 +1,21 @@
-//! The outputs that are queued for the shard, and the chores in flight.
+//! The outputs that are queued for the shard, and the background jobs in flight.
 
 use crate::early_log::EarlyChore;
 use crate::file_name::FileName;
 use crate::outputs::{Chore, ChoreId, Output};
 use std::collections::BTreeMap;
 
-/// The purpose of a chore in flight.
+/// The purpose of a background job in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ChorePurpose {
     Make(FileName),
     Zero(FileName),
     Remove(FileName),
+    /// The removal of the WAL files of earlier server runs.
     RemoveEarlier,
+    /// A job on the files of the early log.
     Early(EarlyChore),
-    /// The deferred segment write of this stream.
+    /// The write of this stream's deferred bytes from the WAL to its segment.
     Append(u64),
 }
 

@@ -1,4 +1,4 @@
-//! A WAL's outputs: disk operations, notifications for owners, and notes for other WALs.
+//! A WAL's outputs: disk operations, notifications for owners, and messages for other WALs.
 
 use crate::file_name::FileName;
 use crate::raft_update::Receipt;
@@ -10,7 +10,8 @@ use trunkline_log::{FileError, FileNumber, FileOp, StreamDirectory, Ticket};
 /// The offsets, lengths and addresses of writes are multiples of this, as direct I/O requires.
 pub const BLOCK: usize = 4096;
 
-/// An action for the shard to execute on behalf of its WAL. `O` identifies an owner.
+/// An action for the shard to execute on behalf of its WAL. `O` identifies an owner: the stream or
+/// Raft member that receives a result.
 #[derive(Debug)]
 pub enum Output<O> {
     /// Pass a file operation from [`crate::Wal::submit`] to the store's workers. Linked operations
@@ -23,7 +24,7 @@ pub enum Output<O> {
     /// Write a batch durably, and return it to [`crate::Wal::written`]. Only one is in flight at a
     /// time, plus at most one for the [early log](FileName::is_early_log).
     Write(Write),
-    /// Run this on a worker, and report the result to [`crate::Wal::chore_done`]. Concurrent chores
+    /// Run this on a worker, and report the result to [`crate::Wal::chore_done`]. Concurrent jobs
     /// may complete in any order.
     Chore(ChoreId, Chore),
     /// Notify the owner of this stream's member. Drop the event if the owner is gone.
@@ -45,7 +46,7 @@ pub enum MemberEvent {
     /// Updates are blocked because the WAL cannot write. It retries automatically.
     Fault(FileError),
     /// The WAL wants to free a file. Write the committed entries to the stream's segments, and send
-    /// [`crate::Change::Stored`]. Otherwise the WAL rewrites the entries.
+    /// `MemberChange::Stored`. Otherwise the WAL rewrites the entries.
     Store,
 }
 
@@ -55,11 +56,12 @@ pub struct Note {
     pub(crate) from: ShardId,
     pub(crate) stream: u64,
     pub(crate) stamp: u64,
-    /// If `true`, confirms that the member is durably dropped. Otherwise requests that.
+    /// If `true`, confirms that the member is durably dropped. If `false`, asks the receiving WAL
+    /// to drop it.
     pub(crate) is_answer: bool,
 }
 
-/// A batch to write to a file that [`Chore::Make`] has created.
+/// A batch to write to a file that `WalJob::Create` has created.
 pub struct Write {
     pub file: FileName,
     pub offset: u64,
@@ -97,8 +99,9 @@ pub enum Chore {
     Remove(FileName),
     /// Remove the WAL files of all runs before `run`, and the Raft logs in earlier formats.
     RemoveEarlier { run: u64 },
-    /// Write acknowledged commit batches to their segment and fsync it, like `Work::Write` and
-    /// `Work::Sync`. This may use a full disk's reserve, and is never rejected as `Closed`.
+    /// Write acknowledged commit batches to their segment and fsync it, like `FileOpKind::Write`
+    /// and `FileOpKind::Sync`. This may use a full disk's reserve, and is never rejected as
+    /// `Closed`.
     Append {
         directory: Arc<StreamDirectory>,
         file: FileNumber,
@@ -107,10 +110,10 @@ pub enum Chore {
     },
 }
 
-/// Builds the result of a commit batch's `Work::Sync` if later batches of this segment may go
-/// through the WAL: that is, if the file is on the WAL's device and accepts batches. Otherwise the
-/// result must be empty. `identity` distinguishes the file from any replacement, and is returned in
-/// [`crate::Anchor`].
+/// Builds the result of a commit batch's `FileOpKind::Sync` that lets later batches of this segment
+/// go through the WAL. Use it only if the file is on the WAL's device and accepts batches.
+/// Otherwise the result must be empty. `identity` distinguishes the file from any replacement, and
+/// is returned in [`crate::Anchor`].
 pub fn eligible(identity: u32) -> Bytes {
     Bytes::copy_from_slice(&identity.to_le_bytes())
 }

@@ -22,7 +22,8 @@ pub struct State {
     pub base: (u64, u64),
     /// Opaque bytes of the owner: the cluster, the group, and the membership at the base.
     pub head: Bytes,
-    /// Raised at startup, and cleared by the owner.
+    /// Whether the log may have lost its tail. Set by the replay at startup, and cleared by the
+    /// owner.
     pub suspicion: Suspicion,
 }
 
@@ -45,8 +46,8 @@ pub struct Member {
     pub entries: Vec<Entry>,
 }
 
-/// Identifies the WAL that holds a member. The owner keeps the newest receipt, including across
-/// moves.
+/// Identifies the WAL that holds a member. The owner keeps the newest receipt, even when the member
+/// moves to another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
     pub(crate) shard: ShardId,
@@ -68,9 +69,9 @@ pub struct Update {
 #[derive(Clone, Debug)]
 pub enum Change {
     /// Replaces everything that any WAL holds for the stream. This must be the first update of a
-    /// new member, and the first update on a different shard than that of its receipt. If `earlier`
-    /// names another shard, no update may be in flight there, and that WAL is told to drop the
-    /// member.
+    /// new member, and also the first update after the member has moved to a shard other than the
+    /// one in its receipt. If `previous` names another shard, no update may be in flight there, and
+    /// that WAL is told to drop the member.
     Whole {
         member: Member,
         earlier: Option<Receipt>,
@@ -82,7 +83,8 @@ pub enum Change {
         state: State,
         after: u64,
         entries: Vec<Entry>,
-        /// Whether the owner can make use of [`crate::MemberEvent::Written`].
+        /// Whether the owner acknowledges entries before their fsync, and so can make use of
+        /// [`crate::MemberEvent::Written`].
         is_early: bool,
     },
     /// The stream's files contain the entries up to the new `base`, which must not be beyond the
@@ -91,7 +93,8 @@ pub enum Change {
     Stored {
         base: (u64, u64),
         head: Bytes,
-        /// The entries up to the base must soon be erased from the WAL's files.
+        /// Whether the entries up to the base contain an erased message, and so must soon be
+        /// overwritten in the WAL's files.
         erases: bool,
     },
     /// Ends the member, whichever WAL holds it. Its entries are erased soon after.

@@ -14,13 +14,13 @@ pub trait Cipher: Debug + Send + Sync {
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub shard: ShardId,
-    /// [`crate::Replay::run`].
+    /// The number of this server run. See [`crate::Replay::run`].
     pub run: u64,
     /// A secret random number that is new for each shard and run, so that no message can be
     /// mistaken for a batch.
     pub id: u64,
     /// Maximum total size of this WAL's files. It is exceeded only if there are just two files, or
-    /// if entries that no stream has stored need more.
+    /// if more space is needed for Raft entries that are not yet in their streams' segments.
     pub bytes_max: u64,
     /// The number of WALs that share the disk.
     pub wals: u8,
@@ -30,7 +30,8 @@ pub struct Settings {
     /// `None` they never do, which is used for `sync_interval`.
     pub busy_commit_batches: Option<u32>,
     pub cipher: Option<Arc<dyn Cipher>>,
-    /// The size of the early log, a multiple of the block size.
+    /// The size of the early log (an unsynced copy of the newest records) in KiB. It must be a
+    /// multiple of the block size.
     pub early_log_kib: u32,
     /// The page cache id, which changes whenever the kernel may have dropped unsynced data. 0 if
     /// unknown.

@@ -1,4 +1,6 @@
-//! The tail of a stream's last segment, including the bytes that are only in the WAL. *Hot path.*
+//! The tail of a stream's last segment, including the *pending* bytes, which are not in the segment
+//! file yet. The *anchor* is the few bytes that precede a record's data. A replay compares their
+//! checksum to verify that it writes to the right file. *Hot path.*
 
 use crate::early_log::EarlyLog;
 use crate::format::{Batch, RECORD_BYTES_MAX};
@@ -98,7 +100,8 @@ impl StreamWriteBuffer {
         self.is_open = true;
     }
 
-    /// Copies the data, because a small slice may keep a large buffer of the log alive.
+    /// Appends pending bytes. They are copied, because a small slice may keep a large buffer of the
+    /// log alive.
     pub(crate) fn add(&mut self, pieces: &[Bytes]) {
         for piece in pieces {
             self.data.extend_from_slice(piece);
@@ -123,9 +126,11 @@ impl StreamWriteBuffer {
         self.is_open = false;
     }
 
-    /// Adds as many of the bytes that are in no batch as fit. Returns whether any were added.
+    /// Adds the pending bytes that are not in a WAL batch yet to `batch`, as far as they fit.
+    /// Returns whether any were added.
     pub(crate) fn write(&mut self, stream: u64, batch: &mut Batch) -> bool {
         let rest = self.waiting() - self.logged;
+        // Do not split off a fragment of less than 1 KiB.
         if !batch.takes(self.label.len() + rest.min(1024)) {
             return false;
         }

@@ -34,7 +34,8 @@ pub struct Disk {
     jobs: VecDeque<(ShardId, Job)>,
 }
 
-/// A WAL output for this disk. `Chore::Append` is for the disk that holds the segments.
+/// A WAL output for this disk. `WalJob::Append` is ignored here, because it belongs to the disk
+/// that holds the segments.
 #[derive(Debug)]
 pub enum Job {
     Write(Write),
@@ -49,7 +50,7 @@ pub struct Done {
     pub result: Result<(), FileError>,
 }
 
-/// A cipher that hides nothing from an adversary, but everything from a plain search.
+/// An insecure cipher for tests. It only hides the plaintext from a byte search.
 #[derive(Debug)]
 pub struct WeakCipher(pub u64);
 
@@ -137,7 +138,7 @@ impl Disk {
         self.power_cuts += 1;
     }
 
-    /// Drops random sectors of the early logs.
+    /// Simulates losing the page cache, by zeroing random sectors of the unsynced early logs.
     pub fn drop_page_cache(&mut self, rng: &mut Rng) {
         self.power_cuts += 1;
         // Startup has synced the early logs of earlier runs.
@@ -226,8 +227,8 @@ impl Disk {
         Ok(reader.finish())
     }
 
-    /// Does what startup does once the extents are in their segments: stores the marker, and
-    /// vacates the spare files.
+    /// Does what startup does once the extents are in their segments: stores the applied run, and
+    /// vacates the unneeded files.
     pub fn begin(&mut self, replay: &Replay) {
         self.marker = replay.run;
         for name in &replay.spare {

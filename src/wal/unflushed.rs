@@ -1,8 +1,8 @@
 //! Tracks the streams whose acknowledged commit batches are only in the cached pages of their
 //! segments. *Once per large commit batch.*
 //!
-//! Such a stream keeps its mark in the early log, and stays on its shard, until an fsync has
-//! covered all of those batches.
+//! Such a stream keeps its mark in the early log (which makes startup treat it as suspect if the
+//! page cache was lost), and stays on its shard, until an fsync has covered all of those batches.
 
 use crate::early_log::UNFLUSHED_AGE_MAX;
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ impl Unflushed {
         self.0.keys().copied()
     }
 
-    /// Why an acknowledged batch of any stream is not durable.
+    /// Returns the error of a failed fsync, if any stream has one.
     pub(crate) fn error(&self) -> Option<FileError> {
         self.0.values().find_map(|stream| stream.error)
     }
@@ -74,7 +74,7 @@ impl Unflushed {
     }
 
     /// Records the result of the fsync. After a failure, the stream's next batch rewrites
-    /// everything that it covered.
+    /// everything that the fsync covered.
     pub(crate) fn end_sync(&mut self, number: u64, error: Option<FileError>) {
         let Some(stream) = self.0.get_mut(&number) else {
             return;

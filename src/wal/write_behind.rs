@@ -1,10 +1,13 @@
 //! The write-behind, through which all file operations of a shard pass. *Hot path.*
 //!
-//! While the shard is busy with small commit batches, a batch that continues its stream's last
-//! successful one is *deferred*: it is complete once the WAL has it, and reaches its segment later.
+//! While the shard is busy with small commit batches (appends to a stream's segment file), a batch
+//! that continues its stream's last successful one is *deferred*: it is complete once the WAL has
+//! it, and reaches its segment later.
 //!
-//! With `durability: written`, a larger batch goes to its segment, and is acknowledged as soon as
-//! it is in the page cache. The stream's mark in the early log covers it while it is [`Unflushed`].
+//! With `durability: written`, a larger batch (a *burst*) goes directly to its segment, and is
+//! acknowledged as soon as it is in the page cache. Until its fsync, the stream is listed in
+//! [`UnflushedStreams`] and has a mark in the early log, so that startup can tell that the batch
+//! may have been lost.
 //!
 //! Gain: without this, `streams-500` reaches a quarter of its rate.
 
@@ -29,7 +32,7 @@ const BYTES_MAX: u64 = 16 << 20;
 /// When a small commit batch may count as complete before its segment has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deferral {
-    /// Never, because the log is a replica or not a stream.
+    /// Never, because the log belongs to a replica, or is not a stream's log.
     None,
     /// When the WAL has it.
     Flushed,
@@ -54,7 +57,7 @@ pub(crate) struct WriteBehind<O> {
     /// The streams that have had a small or early commit batch while the shard was busy.
     streams: BTreeMap<u64, DeferredStream<O>>,
     pub(crate) unflushed: Unflushed,
-    /// A commit batch has arrived that may be acknowledged before its fsync.
+    /// Whether any large commit batch has arrived that may be acknowledged before its fsync.
     pub(crate) has_bursts: bool,
     /// Linked operations whose last one has not arrived yet.
     chain: Vec<FileOp>,
@@ -92,7 +95,8 @@ impl RateWindow {
     }
 }
 
-/// The write with which `chain` appends a commit batch to a segment that startup would find.
+/// Returns the write with which `chain` appends a commit batch to an existing segment. A chain that
+/// creates its segment does not count, because startup might not find that file.
 fn append_to_segment(chain: &mut [FileOp]) -> Option<&mut FileOp> {
     if chain.iter().any(|it| matches!(it.work, Work::Make)) {
         return None;
@@ -172,7 +176,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         }
     }
 
-    /// Returns whether the operation affects the WAL.
+    /// Submits one file operation. Returns whether it affects the WAL.
     pub(crate) fn submit(
         &mut self,
         owner: O,
@@ -235,8 +239,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
         !self.unflushed.is_overdue(stream, now) && early.is_some_and(|it| it.admits(stream, now))
     }
 
-    /// Applies `change` to a stream, lets it make progress, and records what it is waiting for.
-    /// Returns whether the stream is known.
+    /// Applies `change` to a stream, lets the stream make progress, and records what it is waiting
+    /// for. Returns whether the stream is known.
     fn change(
         &mut self,
         stream: u64,
@@ -270,7 +274,9 @@ impl<O: Copy + Ord> WriteBehind<O> {
         let is_needed = own.has_held_orders() || self.unflushed.contains(stream);
         if own.is_waiting() && own.is_forgotten() && !is_needed {
             if view.erasures_begun < own.clean_after {
-                // A stream that moves may later erase a message on its next shard.
+                // Schedule the erasure of the stream's bytes from the WAL's files. For a stream
+                // that moves, it must not be postponed, because the stream may erase a message on
+                // its next shard.
                 let at = match own.leaving {
                     Some(_) => &mut self.erase_at,
                     None => &mut self.erase_deleted_at,

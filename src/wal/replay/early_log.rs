@@ -1,8 +1,8 @@
-//! Finds the records that may exist only in a WAL's early log, and the streams that may have lost
-//! records with the page cache.
+//! Finds the records that may exist only in a WAL's early log (an unsynced copy of its newest
+//! records), and the streams that may have lost records with the page cache.
 //!
-//! Invariant: the batches that are used follow the WAL without a gap, whatever a power loss has
-//! left behind.
+//! Invariant: the early log batches that a replay uses continue the WAL without a gap, whatever a
+//! power loss has left behind.
 
 use super::WrongKey;
 use crate::file_name::FileName;
@@ -46,8 +46,8 @@ impl EarlyFiles {
         Ok(())
     }
 
-    /// The streams that may have lost records, given that the files are now read through
-    /// `page_cache`.
+    /// The streams that may have lost records, given the id of the current page cache. There are
+    /// none if the early log was written through the same page cache.
     pub(super) fn suspects(&self, page_cache: u64) -> &[u64] {
         if self.has_whole_log && page_cache != 0 && page_cache == self.marks.page_cache {
             &[]
@@ -67,6 +67,7 @@ impl EarlyFiles {
             } else {
                 number
             }..number + 1;
+            // A batch is usable only if all batches from its oldest needed one on are present.
             if gapless.contains(&found.head.oldest) {
                 counted = found.head.oldest..number + 1;
             }
@@ -78,7 +79,7 @@ impl EarlyFiles {
     }
 
     /// Appends to each member the entries of its own term that directly follow its last entry. To
-    /// Raft, this is the same as a late frame from the leader, so a stale record is harmless.
+    /// Raft, this is the same as a delayed append from the leader, so a stale record is harmless.
     pub(super) fn extend(&self, members: &mut BTreeMap<u64, Member>) {
         for (_, stream, record) in self.records() {
             if let Record::Entries {

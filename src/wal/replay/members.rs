@@ -1,8 +1,8 @@
-//! Reconstructs the members from their records in all WALs.
+//! Reconstructs the Raft members from their records in all WALs.
 //!
-//! The newest state identifies the last entry, and each entry gives the term of the previous one.
-//! In Raft, an index and a term identify an entry uniquely, so the order of the entry records
-//! hardly matters.
+//! A member's newest state record identifies the last entry, and each entry gives the term of the
+//! previous one. In Raft, an index and a term identify an entry uniquely, so the order of the entry
+//! records hardly matters.
 
 use super::Replay;
 use crate::format::{Key, Record};
@@ -10,7 +10,8 @@ use crate::raft_update::{Entry, Member, State, Suspicion};
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
 
-/// A record's run, stamp and batch. Records with equal stamps are in the same WAL.
+/// A record's server run, stamp (which orders a member's records across WALs) and batch number.
+/// Records with equal stamps are in the same WAL.
 type Order = (u64, u64, u64);
 
 #[derive(Debug, Default)]
@@ -37,7 +38,7 @@ struct History<'a> {
     newest: Option<Newest>,
     /// Entries that have taken effect, each with the order of the state that followed them.
     entries: Vec<(Order, Entries<'a>)>,
-    /// Entries that are waiting for a state in the current WAL.
+    /// The id of the current WAL, and the entries in it that are still waiting for a state record.
     open: (u64, Vec<Entries<'a>>),
     /// For each WAL, the last batch with a state or an end record.
     last_batches: BTreeMap<u64, u64>,
@@ -114,7 +115,8 @@ impl<'a> Histories<'a> {
         }
     }
 
-    /// Records missing batches. `keys` are their keys, if known.
+    /// Records missing batches. `keys` lists the streams and members that had records in them, if
+    /// that is known.
     pub(super) fn hit(&mut self, hit: MissingBatches, keys: Option<&[Key]>) {
         let Some(keys) = keys else {
             return self.hits.push(hit);
@@ -154,7 +156,8 @@ impl<'a> Histories<'a> {
     }
 }
 
-/// A member with more missing entries than this is given up. No WAL has ever held that many.
+/// A member with more missing entries than this is treated as entirely lost. No WAL has ever held
+/// that many.
 const HOLES_MAX: usize = 1 << 20;
 
 impl History<'_> {

@@ -1,8 +1,9 @@
-//! Recovers the contents of the WALs of earlier runs. *Used at startup and by the store commands.*
+//! Recovers the contents of the WALs of earlier runs (executions of the server). *Used at startup
+//! and by the store commands.*
 //!
 //! A WAL's newest valid batch says which earlier batches are needed. If one of those is missing,
-//! that is damage, and the following batch lists the affected streams. `ending` judges what may
-//! have come after the newest batch.
+//! that is damage, and the following batch lists the affected streams. The module `ending` decides
+//! what may have come after the newest batch.
 
 mod early_log;
 mod ending;
@@ -22,7 +23,7 @@ use std::sync::Arc;
 use stream_extents::Segments;
 use trunkline_log::{FileNumber, StreamDirectory};
 
-/// The number of bytes that an anchor's checksum covers.
+/// The number of segment bytes before an extent that its anchor's checksum covers.
 pub const ANCHOR_BYTES: u32 = 40;
 
 /// Reads the files of [`crate::DIRECTORY`] one by one, in any order.
@@ -69,7 +70,7 @@ pub struct WrongKey;
 #[derive(Debug, Default)]
 pub struct Replay {
     /// The number of the run that is starting. The caller must make the extents durable in their
-    /// segments, then store this number as the marker, and only then start the WALs.
+    /// segments, then store this number as the applied run, and only then start the WALs.
     pub run: u64,
     /// The members, by stream. Each has [`crate::Receipt::FOUND`]. Remove those whose streams no
     /// longer exist before calling [`Replay::inheritance`].
@@ -93,8 +94,8 @@ pub struct Replay {
     pub has_members: bool,
 }
 
-/// Consecutive commit batches of a segment. The offsets and bytes are those of `Work::Write`, so
-/// they are not encrypted.
+/// Consecutive commit batches of a segment. The offsets and bytes are those of `FileOpKind::Write`,
+/// so they are not encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub directory: Arc<StreamDirectory>,
@@ -107,9 +108,9 @@ pub struct Extent {
 /// Distinguishes an extent's segment from a file with which an operator has replaced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Anchor {
-    /// The number that was passed to [`crate::eligible`].
+    /// The number that was passed to `eligible_sync_result`.
     pub identity: u32,
-    /// The CRC-32C of the [`ANCHOR_BYTES`] before the extent, as `Work::Read` returns them.
+    /// The CRC-32C of the [`ANCHOR_BYTES`] before the extent, as `FileOpKind::Read` returns them.
     pub checksum: u32,
 }
 
@@ -124,8 +125,8 @@ pub struct Damage {
     continued: BTreeSet<u64>,
 }
 
-/// The members with which the WAL of shard 0 starts, and the duty to remove the files of earlier
-/// runs.
+/// The members with which the WAL of shard 0 starts, and whether there are files of earlier runs,
+/// which that WAL must remove.
 #[derive(Clone, Debug, Default)]
 pub struct Inheritance {
     pub(crate) members: Vec<(u64, Member)>,
@@ -134,8 +135,8 @@ pub struct Inheritance {
 }
 
 impl Reader {
-    /// `marker` is the last [`Replay::run`] that was stored, or 0. The extents of earlier runs are
-    /// already in their segments.
+    /// `applied_run` is the last [`Replay::run`] that was stored, or 0. The extents of earlier runs
+    /// are already in their segments.
     pub fn new(marker: u64, cipher: Option<Arc<dyn Cipher>>) -> Reader {
         Reader {
             marker,
@@ -147,9 +148,9 @@ impl Reader {
         }
     }
 
-    /// Sets the [page cache](crate::Settings::page_cache) through which the files are read. Without
-    /// it, all streams with a mark are suspect. In either case the caller must fsync the early
-    /// logs, because their entries count as durable from now on.
+    /// Sets the id of the page cache through which the files are read. Without it, all streams that
+    /// used an early log are suspect. In either case the caller must fsync the early logs, because
+    /// their entries count as durable from now on.
     pub fn set_page_cache(&mut self, page_cache: u64) {
         self.page_cache = page_cache;
     }
@@ -247,7 +248,7 @@ impl Reader {
                 let spare = read.files.iter().filter(|file| file.newest < oldest);
                 replay.spare.extend(spare.map(|file| file.name));
             }
-            // The startup that stored the marker has already handled the earlier runs.
+            // The startup that stored the applied run has already handled the earlier runs.
             if run >= self.marker {
                 replay.damage.extend(damage);
                 replay.suspect.extend(read.early.suspects(self.page_cache));
@@ -282,7 +283,7 @@ impl Reader {
 }
 
 impl Read {
-    /// Passes the valid records to `histories` and `segments`, and returns the damage.
+    /// Passes the valid records to `histories` and `extents`, and returns the damage.
     fn replay<'a>(
         &'a self,
         run: u64,
@@ -384,7 +385,7 @@ impl Replay {
 }
 
 impl Anchor {
-    /// Whether `before` matches the bytes that preceded the extent.
+    /// Whether `before` equals the bytes that preceded the extent when it was written.
     pub fn follows(self, before: &[u8]) -> bool {
         before.len() == ANCHOR_BYTES as usize && crc32c::crc32c(before) == self.checksum
     }

@@ -1,4 +1,5 @@
-//! Merges the deferred commit batches of one WAL into extents.
+//! Merges the commit batches found in one WAL into extents: contiguous byte ranges that may be
+//! missing from their segment files.
 
 use super::{Anchor, Extent};
 use crate::format::Record;
@@ -36,6 +37,7 @@ impl<'a> Segments<'a> {
                 anchor: Anchor { identity, checksum },
                 data,
             }),
+            // A `Forget` record invalidates the stream's earlier chunks.
             _ => pieces.clear(),
         }
     }
@@ -52,7 +54,7 @@ impl<'a> Segments<'a> {
     }
 }
 
-/// Merges overlapping or adjacent pieces into extents. Bytes that were written to the WAL twice are
+/// Merges overlapping or adjacent chunks into extents. Bytes that were written to the WAL twice are
 /// identical.
 fn join(
     directory: &Arc<StreamDirectory>,
@@ -82,6 +84,7 @@ fn join(
     }
 }
 
+/// Decodes a label, which names a segment by its account, stream and file.
 fn read_label(number: u64, mut label: &[u8]) -> Option<(StreamDirectory, FileNumber)> {
     let mut name = || str::from_utf8(label.string()?).ok();
     let directory = StreamDirectory {

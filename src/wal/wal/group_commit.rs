@@ -1,5 +1,5 @@
-//! The WAL's work at the end of a turn: erasures, file retirement, writing the next batch, and
-//! handling its result. *Hot path.*
+//! The WAL's work at the end of a turn (a pass of the shard's event loop): zeroing deleted data
+//! (erasure), retiring old files, writing the next batch, and handling its result. *Hot path.*
 
 use super::{BatchInFlight, EarlierRuns, Retirement, Wal};
 use crate::file_ring::{FileDemand, RETRY_AFTER};
@@ -12,11 +12,12 @@ use trunkline_log::FileError;
 
 /// Maximum size of a batch. A larger one would delay the votes and small updates behind it.
 const BATCH_BYTES_MAX: u64 = 2 << 20;
-/// How long owners have to store their entries before the WAL rewrites them.
+/// How long the owners of Raft members have to store their entries in segments, before the WAL
+/// rewrites those entries itself.
 const PATIENCE: Duration = Duration::from_secs(2);
 const IDLE_AFTER: Duration = Duration::from_secs(1);
-/// Minimum interval between batches that no owner is waiting for. At 1 ms, their threads and
-/// interrupts cost a waiting client a quarter of its rate on two cores.
+/// Minimum interval between batches that no owner is waiting for. With an interval of 1 ms, the
+/// threads and interrupts of those writes cost a waiting client a quarter of its rate on two cores.
 const FLUSH_EVERY: Duration = Duration::from_millis(5);
 
 impl<O: Copy + Ord> Wal<O> {
@@ -175,6 +176,8 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
+    /// Starts or escalates the retirement of old files, by asking members and streams to stop
+    /// depending on their batches.
     fn retire(&mut self, demand: FileDemand) {
         let (before, is_urgent) = self.ring.to_retire(demand).unwrap_or((0, false));
         let is_new = before > self.retirement.before;
@@ -266,8 +269,8 @@ impl<O: Copy + Ord> Wal<O> {
         let must_supersede = supersedes != self.durable.supersedes;
         // An additional batch proves that the last one was durable, even after a power loss.
         let is_wanted = must_supersede || is_idle && !self.keys.is_empty();
-        // Early acknowledgements need a first batch, and bursts produce no record that would cause
-        // one.
+        // Early acknowledgements require that the WAL has a first batch. Large commit batches
+        // (bursts) bypass the WAL, so they would never cause one.
         let is_wanted = is_wanted || number == 1 && self.write_behind.has_bursts;
         let is_due = match room {
             None => false,
@@ -328,6 +331,7 @@ impl<O: Copy + Ord> Wal<O> {
         let for_unfit = (self.ring.unfit + BLOCK as u64).next_multiple_of(BLOCK as u64);
         let room = room.unwrap_or(0).min(BATCH_BYTES_MAX.max(for_unfit));
         let mut batch = self.begin_batch(number, room);
+        // `true` selects the urgent members, which keep an old file from being retired.
         self.members.fill(&mut batch, true);
         // Alternate the order, so that neither members nor streams starve when batches are full.
         if number.is_multiple_of(2) {
@@ -361,8 +365,8 @@ impl<O: Copy + Ord> Wal<O> {
         self.write_behind.step_waiting(&view, &mut self.outputs);
     }
 
-    /// Handles a failed write. The batch is rewritten unchanged, in another file if there is one,
-    /// and immediately after the first failure.
+    /// Handles a failed write. The batch is rewritten unchanged, in another file if there is one.
+    /// The first retry is immediate, and later ones are delayed.
     pub(super) fn batch_has_failed(&mut self, mut write: Write, error: FileError) {
         let in_flight = self.in_flight.as_mut().expect("a batch is out");
         let number = in_flight.head.number;

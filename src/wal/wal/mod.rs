@@ -19,8 +19,8 @@ use trunkline_log::{FileError, FileOp, FileResult, Ticket};
 /// Receives a shard's Raft updates and all of its file operations. `O` identifies the owner that
 /// gets results and events.
 ///
-/// Only [`Wal::take_outputs`] starts a batch. Call it at the end of each turn, so that all updates
-/// of the turn share one write.
+/// Only [`Wal::take_outputs`] starts a batch. Call it at the end of each turn (pass of the shard's
+/// event loop), so that all updates of the turn share one write.
 #[derive(Debug)]
 pub struct Wal<O> {
     settings: Settings,
@@ -28,16 +28,16 @@ pub struct Wal<O> {
     members: MemberTable<O>,
     write_behind: WriteBehind<O>,
     early: EarlyLog,
-    /// An erasure is waiting for the early log to close.
+    /// Whether an erasure (the zeroing of deleted data) is waiting for the early log to be removed.
     erases_early_log: bool,
     /// When the last batch started, and when the next one starts if no owner is waiting for it.
     begun_at: Now,
     flush_at: Now,
     outputs: OutputQueue<O>,
-    /// The head of the newest durable batch.
+    /// The header of the newest durable batch.
     durable: Head,
     in_flight: Option<BatchInFlight>,
-    /// The keys of the newest batch, whether durable or not.
+    /// The streams and members that have records in the newest batch, whether it is durable or not.
     keys: Vec<Key>,
     buffer: Vec<u8>,
     retirement: Retirement,
@@ -74,14 +74,16 @@ struct Retirement {
     before: u64,
     /// The streams that depended on an earlier batch when the retirement started.
     blocking: Vec<Key>,
-    /// When to stop waiting for owners and segments. [`Now::NEVER`] after that.
+    /// When to stop waiting for owners to write their data to segments, and rewrite it in the WAL
+    /// instead. [`Now::NEVER`] if nothing is being waited for.
     urgent_at: Now,
 }
 
 /// The state of the files of earlier runs.
 #[derive(Debug, PartialEq, Eq)]
 enum EarlierRuns {
-    /// The files remain valid until these members have been rewritten, and a batch records that.
+    /// The earlier files remain valid until these members have been rewritten, and a batch records
+    /// that.
     Counting(Vec<u64>),
     RemoveAt(Now),
     BeingRemoved,
@@ -173,7 +175,8 @@ impl<O: Copy + Ord> Wal<O> {
         let write_behind = &mut self.write_behind;
         self.has_news |=
             write_behind.file_done((owner, ticket), result, early, &view, &mut self.outputs);
-        // An erasure waits for the removal of the marks, which waits for this fsync.
+        // An erasure waits for the removal of the early log's files, which in turn waits for this
+        // fsync. Pass the failure on to the operations that wait for the erasure.
         if result.is_err() && self.erases_early_log {
             self.write_behind
                 .step_waiting(&self.view(), &mut self.outputs);
@@ -318,8 +321,8 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    /// Ignores [`Now::NEVER`], which stopping owners pass, because it would leave no room for later
-    /// stamps.
+    /// Advances the WAL's clock. Ignores [`Now::NEVER`], which stopping owners pass, because stamps
+    /// derive from the time and no later stamp would be possible.
     fn set_time(&mut self, now: Now) {
         if now != Now::NEVER {
             self.now = self.now.max(now);
