@@ -14,9 +14,9 @@ use trunkline::supervisor::config_file::ProcessSurroundings;
 use trunkline::supervisor::signals::Inbox;
 use trunkline::supervisor::{self, config_file};
 
-// Outboxes and payloads are often allocated on one core and freed on another, which mimalloc
-// handles well. AddressSanitizer can only instrument the system allocator, so `scripts/sanitize`
-// builds without mimalloc.
+// Outboxes (the output buffers of connections) and payloads are often allocated on one core and
+// freed on another, which mimalloc handles well. AddressSanitizer can only instrument the system
+// allocator, so `scripts/sanitize` builds without mimalloc.
 #[cfg(not(system_allocator))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -84,7 +84,8 @@ fn main() -> ExitCode {
 /// Runs the server with a configuration file, or only validates the file.
 fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
     let program = &identity.program;
-    // Install the signal handlers first, since signals may arrive while the file is being read.
+    // Opening the inbox installs the signal handlers. Do that first, since signals may arrive while
+    // the file is being read.
     let inbox = (!request.check_only).then(Inbox::open);
     let configured = match request.configure(&ProcessSurroundings) {
         Ok(configured) => configured,
@@ -93,6 +94,7 @@ fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    // There is no signal inbox if the file is only being checked.
     let Some(inbox) = inbox else {
         if let Err(error) = supervisor::check(&configured.options) {
             show_error(format_args!("{program}: {error}"));
