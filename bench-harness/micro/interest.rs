@@ -25,9 +25,9 @@ fn interest_with(patterns: impl Iterator<Item = String>) -> Interest {
     keyed::make_repeatable();
     let mut interest = Interest::new(Arc::default(), SEED);
     for pattern in patterns {
-        let pattern = Pattern::new(pattern.as_bytes()).expect("a pattern");
+        let pattern = Pattern::new(pattern.as_bytes()).expect("the pattern is valid");
         let subscribed = interest.subscribe(&wish(pattern), &mut |_| {});
-        subscribed.expect("not too much");
+        subscribed.expect("the subscription is within the limits");
     }
     interest
 }
@@ -63,7 +63,7 @@ impl LookupBench {
         let mut memo = Memo::default();
         for subject in &self.subjects {
             let answer = self.interest.answer(SCOPE, subject.as_bytes(), &mut memo);
-            let answer = answer.expect("a subject that can be wanted").answer;
+            let answer = answer.expect("the subject is valid").answer;
             assert!(!matches!(answer.recipients(), Recipients::None));
             black_box(answer.recipients());
         }
@@ -127,11 +127,11 @@ fn crowd() -> LookupBench {
 impl LookupBench {
     fn subscribe_and_unsubscribe(&mut self) {
         for subject in &self.subjects {
-            let pattern = Pattern::new(subject.as_bytes()).expect("a pattern");
+            let pattern = Pattern::new(subject.as_bytes()).expect("the pattern is valid");
             let subscribed = self.interest.subscribe(&wish(pattern), &mut |wants| {
                 black_box(wants);
             });
-            let id = subscribed.expect("not too much");
+            let id = subscribed.expect("the subscription is within the limits");
             self.interest.unsubscribe(id, &mut |wants| {
                 black_box(wants);
             });

@@ -43,7 +43,7 @@ impl Crossing {
     /// Sends all messages across. Returns the number that arrived.
     fn cross(&mut self) -> usize {
         let (message, _) = parser::next_publish(&self.text, &LIMITS, &mut LineMemo::default())
-            .expect("the usual spelling");
+            .expect("the input is a well-formed PUB");
         let routing = Routing {
             scope: Scope::published(AccountId::GLOBAL),
             publisher: Sender::new(

@@ -40,7 +40,7 @@ fn publish(bytes: Vec<u8>) -> Vec<u8> {
     let mut taken = 0;
     while taken < bytes.len() {
         let (message, len) =
-            parser::next_publish(&bytes[taken..], &LIMITS, &mut memo).expect("the usual spelling");
+            parser::next_publish(&bytes[taken..], &LIMITS, &mut memo).expect("the input is a well-formed PUB or HPUB");
         black_box(message);
         taken += len;
     }
@@ -86,7 +86,7 @@ fn handshake(bytes: Vec<u8>) -> Vec<u8> {
             unreachable!("only CONNECT was written");
         };
         let mut options = ConnectOptions::default();
-        options.merge(json).expect("the usual JSON");
+        options.merge(json).expect("the CONNECT options are valid");
         black_box(&options);
         taken += len;
     }

@@ -53,7 +53,7 @@ impl Publishing {
         router.outboxes.open(PUBLISHER.slot);
         for slot in (1..=subscribers).map(Slot) {
             router.outboxes.open(slot);
-            let pattern = Pattern::new(traffic::SUBJECT.as_bytes()).expect("a pattern");
+            let pattern = Pattern::new(traffic::SUBJECT.as_bytes()).expect("the pattern is valid");
             let subscribed = router.subscribe(&NewSubscription {
                 account: AccountId::GLOBAL,
                 slot,
@@ -61,7 +61,7 @@ impl Publishing {
                 queue,
                 sid: b"1",
             });
-            subscribed.expect("not too much");
+            subscribed.expect("the subscription is within the limits");
         }
         let mut publishing = Publishing {
             router,
@@ -79,7 +79,7 @@ impl Publishing {
         let mut memo = Memo::default();
         let text = std::mem::take(&mut self.text);
         let (message, _) = parser::next_publish(&text, &LIMITS, &mut LineMemo::default())
-            .expect("the usual spelling");
+            .expect("the input is a well-formed PUB");
         for _ in 0..OPERATIONS / SEND_EVERY {
             for _ in 0..SEND_EVERY {
                 let publisher = Publisher {

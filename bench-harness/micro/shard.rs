@@ -137,7 +137,7 @@ fn send(shard: &mut Shard, id: ConnectionId) {
 
 fn settings() -> Settings {
     let info = ServerInfo::new(&Options::default(), "MICRO");
-    Settings::new(&Options::default(), info, NonceKey::new([0; 32])).expect("valid accounts")
+    Settings::new(&Options::default(), info, NonceKey::new([0; 32])).expect("the default accounts are valid")
 }
 
 pub(crate) fn subscription(queue: &str) -> String {

@@ -206,16 +206,16 @@ fn text(histogram: &Histogram<u64>) -> String {
     let mut serializer = V2DeflateSerializer::new();
     let mut log = IntervalLogWriterBuilder::new()
         .begin_log_with(&mut line, &mut serializer)
-        .expect("a Vec takes every byte");
+        .expect("writing to a Vec cannot fail");
     log.write_histogram(histogram, Duration::ZERO, Duration::ZERO, None)
-        .expect("a Vec takes every byte");
+        .expect("writing to a Vec cannot fail");
     let line = String::from_utf8_lossy(&line);
     let field = line.trim_end().rsplit(',').next();
     field.unwrap_or_default().to_owned()
 }
 
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, HOUR_NS, SIGNIFICANT_DIGITS).expect("the bounds are constants")
+    Histogram::new_with_bounds(1, HOUR_NS, SIGNIFICANT_DIGITS).expect("the constant bounds are valid")
 }
 
 const HOUR_NS: u64 = 3_600_000_000_000;

@@ -116,7 +116,7 @@ fn check(records: &[Record]) -> Result<(), String> {
 
 /// The load of `count` processes that each ran the scenario.
 fn multiplied(scenario: &Scenario, count: usize) -> Scenario {
-    let count = u32::try_from(count).expect("files are named on a command line");
+    let count = u32::try_from(count).expect("the number of records fits in a u32");
     Scenario {
         publishers: scenario.publishers.saturating_mul(count),
         subscribers: scenario.subscribers.saturating_mul(count),

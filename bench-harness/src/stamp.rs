@@ -41,7 +41,7 @@ impl Stamp {
     pub fn write(&self, payload: &mut [u8]) {
         let (head, rest) = payload
             .split_first_chunk_mut::<LENGTH>()
-            .expect("only payloads with room are stamped");
+            .expect("the payload is long enough for a stamp");
         let lag = encode_lag(self.written_ns.saturating_sub(self.intended_ns));
         let first = (self.intended_ns & TIME_MASK) | (u64::from(lag) << TIME_BITS);
         let second = u64::from(self.sequence) | (u64::from(self.publisher) << 32);

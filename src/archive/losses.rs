@@ -73,7 +73,7 @@ pub(crate) fn of_setbacks(
         let Some(before) = reader.point(manifests, setback.before)? else {
             continue;
         };
-        let manifest = before.place.expect("a reader has found it").manifest;
+        let manifest = before.place.expect("a point returned by a reader has a position").manifest;
         let mut later = manifests.iter().filter(|it| it.kind != ManifestKind::End);
         let after = match later.find(|it| **it > manifest) {
             Some(name) => reader.point(&[*name], name.time)?,
@@ -137,7 +137,7 @@ struct Search<'s, 'a> {
 impl Search<'_, '_> {
     /// Examines the losses that `point` lists. `path` holds the manifests that led to `point`.
     fn visit(&mut self, point: &Point, path: &[ManifestName]) -> Result<(), Error> {
-        let own = point.place.expect("a reader has found it").manifest;
+        let own = point.place.expect("a point returned by a reader has a position").manifest;
         let candidates = self.manifests.iter().copied();
         let candidates: Vec<_> = candidates
             .filter(|it| *it <= own && it.kind != ManifestKind::End)
@@ -151,7 +151,7 @@ impl Search<'_, '_> {
             let Some(before) = self.point_before(&candidates, loss)? else {
                 continue;
             };
-            let manifest = before.place.expect("a reader has found it").manifest;
+            let manifest = before.place.expect("a point returned by a reader has a position").manifest;
             let manifests = [path, &[manifest]].concat();
             let messages = self.count_lost(&before, loss);
             if messages > 0 {

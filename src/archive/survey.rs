@@ -330,7 +330,7 @@ impl Survey {
 
     /// Returns the time up to which the stream is known to have matched `point`.
     pub fn confirmed_until(&self, point: &Point) -> u64 {
-        let place = point.place.expect("a reader has found it");
+        let place = point.place.expect("a point returned by a reader has a position");
         let uploads = self.uploads(place.manifest.stream);
         let own = uploads.filter(|it| it.place() == place);
         own.map(|it| it.whole_until).fold(point.time, u64::max)
@@ -572,7 +572,7 @@ impl Survey {
 impl ReachablePoint {
     fn of_point(point: &Point) -> ReachablePoint {
         ReachablePoint {
-            place: point.place.expect("a reader has found it"),
+            place: point.place.expect("a point returned by a reader has a position"),
             time: point.time,
             messages: point.inventory.alive.len(),
             last: point.next - 1,

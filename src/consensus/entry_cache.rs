@@ -224,7 +224,7 @@ impl EntryCache {
     /// Sets the digest at `index`, which must have one, and shifts all other digests by the same
     /// amount.
     pub(super) fn set_digest(&mut self, index: u64, new: Digest) {
-        let old = self.digest_at(index).expect("the index is in the window");
+        let old = self.digest_at(index).expect("the index is cached, so it has a digest");
         for sum in self.sums.iter_mut().chain([&mut self.digest.sum]) {
             *sum = sum.wrapping_sub(old.sum).wrapping_add(new.sum) % NUMBER_MAX;
         }
@@ -236,7 +236,7 @@ impl EntryCache {
         for entry in entries {
             assert!(entry.index > self.base.0, "committed entries stay");
             while self.last().0 >= entry.index {
-                let gone = self.entries.pop_back().expect("it is behind the base");
+                let gone = self.entries.pop_back().expect("the entry to truncate is after the base");
                 self.bytes -= ENTRY_BYTES + gone.data.len();
                 self.starts.pop_back();
                 self.sums.pop_back();

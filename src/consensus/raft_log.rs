@@ -245,7 +245,7 @@ impl RaftLog {
         let mut head = Vec::new();
         head.numbers(&[identity.cluster, identity.group]);
         members.write(&mut head);
-        let digest = cache.digest_at(index).expect("the base is in the window");
+        let digest = cache.digest_at(index).expect("the base is cached, so it has a digest");
         if (digest.since, digest.sum) != (index, 0) {
             head.numbers(&[digest.since, digest.sum]);
         }

@@ -146,7 +146,7 @@ impl Group {
         let members = cache.members.clone();
         let debug_log = Arc::<DebugLog>::default();
         let node =
-            RawNode::new(&config, cache, &debug_log.logger()).expect("its members were checked");
+            RawNode::new(&config, cache, &debug_log.logger()).expect("the membership was validated when it was decoded");
         // The lines that raft-rs logs for a new node are not about an election.
         debug_log.clear();
         Group {

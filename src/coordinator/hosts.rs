@@ -100,7 +100,7 @@ impl Hosts {
 
     pub(super) fn remove_stream(&mut self, host: HostId) {
         fn decrease<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
-            let count = counts.remove(&key).expect("the stream has been counted") - 1;
+            let count = counts.remove(&key).expect("a stream is counted before it is removed") - 1;
             counts.extend((count > 0).then_some((key, count)));
         }
         decrease(&mut self.counts, host);

@@ -210,7 +210,7 @@ impl StoreWorkers {
         let flusher = match sync_interval {
             SyncInterval::Always => None,
             SyncInterval::Every(interval) => Some(shared.spawn("store-sync", move |shared| {
-                let unsynced = shared.unsynced.as_ref().expect("files wait");
+                let unsynced = shared.unsynced.as_ref().expect("`unsynced` is set whenever there is a sync interval");
                 unsynced.sync_every(interval, &shared.disk.logger);
             })?),
         };
@@ -481,7 +481,7 @@ mod tests {
         let mut stage = Stage::new(&scratch, interval);
         let mut log = Log::in_files(directory(), 1, 1);
         let shared = Arc::clone(&stage.workers.threads.shared);
-        let unsynced = shared.unsynced.as_ref().expect("files wait");
+        let unsynced = shared.unsynced.as_ref().expect("`unsynced` is set whenever there is a sync interval");
         // The commit batch that creates the stream is synced immediately.
         for waiting in [0, 1] {
             append(&mut log, 10);

@@ -271,7 +271,7 @@ impl Replication {
     /// Adds a leader's change to the open entry. `undo` reverts it in a memory log.
     #[inline]
     pub(crate) fn record(&mut self, change: &Change<'_>, undo: Option<Undo>) {
-        let lead = self.lead.as_mut().expect("it leads");
+        let lead = self.lead.as_mut().expect("the log is the leader");
         self.position += 1;
         lead.open.push(change, || {
             // Estimate the size from recent entries, which are similar in a busy stream, and add 25
@@ -414,7 +414,7 @@ impl Replicator<'_> {
     /// index. If there are no changes, it returns the id of a read instead.
     pub fn close_entry(&mut self, propose: impl FnOnce(EntryParts) -> u64) {
         let own = &mut *self.own;
-        let lead = own.lead.as_mut().expect("it leads");
+        let lead = own.lead.as_mut().expect("the log is the leader");
         let bytes = lead.open.len();
         let mut read = 0;
         let number = propose(std::mem::take(&mut lead.open));
@@ -440,7 +440,7 @@ impl Replicator<'_> {
     /// Marks the entries up to `index` as committed, and the reads up to `read` as confirmed.
     /// Returns whether anything changed.
     pub fn commit(&mut self, index: u64, read: u64) -> bool {
-        let lead = self.own.lead.as_mut().expect("it leads");
+        let lead = self.own.lead.as_mut().expect("the log is the leader");
         let before = lead.closed.len();
         while let Some(next) = lead.closed.front().copied()
             && next.applied.index <= index
@@ -460,7 +460,7 @@ impl Replicator<'_> {
 
     /// Like [`Replicator::commit`], for entries that a majority has written but not fsynced.
     pub fn release(&mut self, index: u64, read: u64) -> bool {
-        let lead = self.own.lead.as_mut().expect("it leads");
+        let lead = self.own.lead.as_mut().expect("the log is the leader");
         let may_leave = |it: &&Boundary| {
             let is_near = it.next - lead.committed.next <= EARLY_SEQUENCES_MAX;
             it.applied.index <= index && it.read <= read && is_near && !it.needs_commit
@@ -479,7 +479,7 @@ impl Replicator<'_> {
     pub(crate) fn lead_with_first_entry(&mut self, durable: Position, next: Sequence) {
         self.lead();
         let position = self.own.position;
-        let lead = self.own.lead.as_mut().expect("it leads");
+        let lead = self.own.lead.as_mut().expect("the log is the leader");
         lead.closed.push_back(Boundary {
             position,
             ..lead.committed
@@ -490,7 +490,7 @@ impl Replicator<'_> {
 
     /// Adds the changes so far to entry 1.
     pub(crate) fn widen_first_entry(&mut self) {
-        let lead = self.own.lead.as_mut().expect("it leads");
+        let lead = self.own.lead.as_mut().expect("the log is the leader");
         assert_eq!(lead.closed.len(), 1, "the group has not begun");
         lead.open = EntryParts::default();
         let first = &mut lead.closed[0];

@@ -64,7 +64,7 @@ impl OwnStore {
         let path = &entry.path;
         let replay = &self.replay;
         let directory = self.directory.owner_of(path).and_then(|(_, own)| own);
-        let directory = directory.expect("the store has listed or created it");
+        let directory = directory.expect("the stream's path was listed or created by this store");
         let found = find_files(&self.directory, directory, path).map_err(failure(path))?;
         let files = Files {
             store: &self.directory,

@@ -60,7 +60,7 @@ fn compressed(mut pieces: impl Iterator<Item = Vec<u8>>) -> impl Iterator<Item =
             return encoder.take()?.finish().ok();
         };
         let encoder = encoder.as_mut()?;
-        encoder.write_all(&piece).expect("a vector takes all");
+        encoder.write_all(&piece).expect("writing to a `Vec` cannot fail");
         Some(std::mem::take(encoder.get_mut()))
     })
 }

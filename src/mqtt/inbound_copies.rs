@@ -63,7 +63,7 @@ impl WaitingCopies {
             io.log
                 .meter
                 .count(price::STORED + bytes.len() / price::COPIED);
-            let copy = Content::read(&mut &bytes[..]).expect("it was written here");
+            let copy = Content::read(&mut &bytes[..]).expect("the copy was serialized by `buffer_copy`");
             store_copy(core, copy, Envelope::read(copy.headers), io);
             if io.log.meter.has_reached(slice) {
                 return Rest::More;

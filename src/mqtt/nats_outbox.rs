@@ -36,7 +36,7 @@ impl Output {
     pub(crate) fn flush(&mut self, io: &mut Io<'_>) {
         let mut published = &std::mem::take(&mut self.published)[..];
         while let Some(reply) = <&[u8] as Record<'_>>::read(&mut published) {
-            let content = Content::read(&mut published).expect("it was written here");
+            let content = Content::read(&mut published).expect("`publish_with_reply` writes a content after each reply");
             (io.say)(
                 &io.log,
                 [content.subject, reply, content.headers, content.payload],

@@ -233,7 +233,7 @@ impl Wills {
             return;
         };
         let will = Will::read(&mut &bytes[..])
-            .expect("it was written here")
+            .expect("this store serialized the will")
             .content;
         // A message that the next connection has retained since then is newer, and must stay.
         let retained = io.log.subject(&[RETAINED, will.subject].concat());

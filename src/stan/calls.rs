@@ -136,7 +136,7 @@ impl Adapter {
     }
 
     pub(super) fn retry_call(&mut self, number: u64, io: &mut Io<'_>) {
-        let call = self.cancel_call(number).expect("its timer ends with it");
+        let call = self.cancel_call(number).expect("a call's timer is cancelled with the call");
         if self.time.now.since(call.began) < PATIENCE {
             return self.send_call(number, call);
         }
@@ -162,7 +162,7 @@ impl Adapter {
                 self.wake(Timer::Call(number), REPEAT_AFTER_REFUSAL.max(waited / 4));
             }
             outcome => {
-                let call = self.cancel_call(number).expect("it was found");
+                let call = self.cancel_call(number).expect("the call was just looked up");
                 self.finish_call(call.purpose, outcome, io);
             }
         }

@@ -131,7 +131,7 @@ impl Channels {
     }
 
     pub(super) fn get_mut(&mut self, number: u64) -> &mut Channel {
-        self.all.get_mut(&number).expect("it is in use")
+        self.all.get_mut(&number).expect("a channel exists while its id is in use")
     }
 
     pub(super) fn touch(&mut self, number: u64) {
@@ -213,7 +213,7 @@ impl Adapter {
 
     fn forget_channel(&mut self, number: u64) {
         let own = &mut self.channels;
-        let channel = own.all.remove(&number).expect("it is known");
+        let channel = own.all.remove(&number).expect("the channel exists");
         own.by_name.remove(&channel.name);
         if own.by_stream.get(&channel.stream) == Some(&number) {
             own.by_stream.remove(&channel.stream);

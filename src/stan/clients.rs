@@ -119,7 +119,7 @@ impl Adapter {
     /// Checks whether the current holder of an id is alive, before admitting a new client with that
     /// id.
     fn challenge(&mut self, holder: Sequence, new: ConnectRequest, to: Vec<u8>, io: &mut Io<'_>) {
-        let client = self.clients.all.get_mut(&holder).expect("it has the id");
+        let client = self.clients.all.get_mut(&holder).expect("the owner of an id is registered");
         if client.challenger.is_some() {
             self.reject_connect(to, ID_TAKEN);
         } else if io.clients.exists(client.heartbeat_inbox.as_bytes()) {
@@ -249,7 +249,7 @@ impl Adapter {
     }
 
     fn client(&mut self, number: Sequence) -> &mut Client {
-        self.clients.all.get_mut(&number).expect("it is registered")
+        self.clients.all.get_mut(&number).expect("the client is registered")
     }
 
     /// Starts heartbeats for the clients recovered from the log. They get a full interval to
@@ -305,7 +305,7 @@ impl Adapter {
     /// Records the outcome of a heartbeat, and schedules the next.
     fn note_failures(&mut self, number: Sequence, failures: u32) {
         self.wake(Timer::Client(number), self.options.heartbeat_interval);
-        let client = self.clients.all.get_mut(&number).expect("it is registered");
+        let client = self.clients.all.get_mut(&number).expect("the client is registered");
         client.awaits_answer = false;
         // Update the client's subscriptions if it starts or stops failing.
         if (std::mem::replace(&mut client.failures, failures) > 0) != (failures > 0) {

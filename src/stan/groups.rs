@@ -146,7 +146,7 @@ impl Groups {
     }
 
     pub(super) fn get_mut(&mut self, number: u64) -> &mut Group {
-        self.all.get_mut(&number).expect("it is in use")
+        self.all.get_mut(&number).expect("a group exists while its id is in use")
     }
 
     pub(super) fn find(&self, channel: u64, terms: &MemberOptions) -> Option<u64> {
@@ -180,7 +180,7 @@ impl Groups {
     }
 
     pub(super) fn remove_member(&mut self, id: u64) -> (Member, Vec<Sequence>) {
-        let number = self.by_member.remove(&id).expect("it is a member");
+        let number = self.by_member.remove(&id).expect("every member belongs to a group");
         self.touch(number);
         let (member, messages) = self.get_mut(number).windows.remove(id);
         (self.unacked).replace(member.client, member.counted_bytes, 0);
@@ -190,7 +190,7 @@ impl Groups {
     /// A group's windows, and the byte accounting that all groups share.
     #[inline]
     pub(super) fn windows(&mut self, number: u64) -> (&mut Windows, &mut Unacked) {
-        let group = self.all.get_mut(&number).expect("it is in use");
+        let group = self.all.get_mut(&number).expect("a group exists while its id is in use");
         (&mut group.windows, &mut self.unacked)
     }
 
@@ -273,7 +273,7 @@ impl Adapter {
     }
 
     fn forget_group(&mut self, number: u64) {
-        let group = self.groups.all.remove(&number).expect("it is known");
+        let group = self.groups.all.remove(&number).expect("the group exists");
         if let Some(key) = group.key {
             self.groups.by_key.remove(&(group.channel, key));
         }
@@ -446,7 +446,7 @@ impl Adapter {
         self.groups.touch(number);
         let group = self.groups.get_mut(number);
         let error = outcome.err().map(|failure| failure.text);
-        let join = match group.steps.pop_front().expect("it is under way") {
+        let join = match group.steps.pop_front().expect("a step is in progress") {
             Step::AwaitAcks(close_reply) | Step::Delete(close_reply) => {
                 return self.count_for_close_reply(close_reply, error.as_deref());
             }

@@ -116,7 +116,7 @@ pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bo
         let overhead = MESSAGE_OVERHEAD + config.subjects.first().map_or(0, String::len);
         let size = limits.max_bytes.saturating_sub(overhead as u64).max(1);
         config.max_msg_size = match limits.max_bytes {
-            1..=PAYLOAD_MAX => i32::try_from(size).expect("it is small"),
+            1..=PAYLOAD_MAX => i32::try_from(size).expect("PAYLOAD_MAX fits in an i32"),
             _ => -1,
         };
         config.max_age = nanos(match limits.max_age {

@@ -85,7 +85,7 @@ fn append(subject: &[u8], record: &impl Serialize, io: &mut Io<'_>) -> Sequence 
     io.log.meter.count(price::SESSION);
     let time = io.time.wall.max(io.log.state().last_time);
     io.log.append(&NewMessage {
-        subject: Subject::new(subject).expect("it is a constant"),
+        subject: Subject::new(subject).expect("the record subjects are valid constants"),
         headers: b"",
         payload: &json::write(record),
         time,

@@ -189,7 +189,7 @@ impl Adapter {
         self.channels.touch(channel);
         self.bytes += terms.bytes();
         let mut member = Member::new(client, terms);
-        let client = self.clients.all.get_mut(&client).expect("it is checked");
+        let client = self.clients.all.get_mut(&client).expect("the caller checked that the client is registered");
         client.members.insert(id);
         member.is_failing = client.failures > 0;
         self.groups.add_member(group, id, member);

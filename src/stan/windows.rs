@@ -130,7 +130,7 @@ impl Windows {
         // A joining member has no capacity, so this removes it from `ready`, `absent` and the
         // totals.
         self.change(id, |member| member.presence = Presence::Joining);
-        let member = self.members.remove(&id).expect("it was just changed");
+        let member = self.members.remove(&id).expect("the member was just updated");
         self.uncounted.remove(&id);
         let own = self.sent.iter().filter(|(_, sent)| sent.member == Some(id));
         let own: Vec<_> = own
@@ -146,7 +146,7 @@ impl Windows {
     /// Applies `change` to a member, and updates the sets and totals that are derived from it.
     #[inline]
     pub(super) fn change(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
-        let member = self.members.get_mut(&id).expect("it is a member");
+        let member = self.members.get_mut(&id).expect("the id belongs to a member of this group");
         let rank = member.rank(id);
         let room = member.room();
         let presence = member.presence;
@@ -248,7 +248,7 @@ impl Windows {
                 continue;
             }
             let (sequence, delivery) = self.held.pop_first()?;
-            self.sent.get_mut(&sequence).expect("it is held").member = Some(id);
+            self.sent.get_mut(&sequence).expect("an unassigned delivery is also in `sent`").member = Some(id);
             self.turns += 1;
             let turn = self.turns;
             self.change(id, |member| {

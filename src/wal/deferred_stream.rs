@@ -255,7 +255,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
 
     /// Offers the commit batch that was just deferred to the early log.
     pub(crate) fn write_early(&mut self, early: &mut EarlyLog, view: &WalView) {
-        let open = self.open.as_mut().expect("it has been deferred");
+        let open = self.open.as_mut().expect("a commit batch was just deferred");
         open.early_batch =
             self.tail
                 .write_early(self.directory.number, open.bytes, early, view.now);
@@ -396,7 +396,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
 
     /// Handles the result of the deferred write to the segment.
     pub(crate) fn settled(&mut self, result: Result<(), FileError>) {
-        let (bytes, floor) = self.settling.take().expect("a write was out");
+        let (bytes, floor) = self.settling.take().expect("a segment write is in flight");
         self.error = result.err();
         match result {
             Ok(()) => {
@@ -427,7 +427,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
     }
 
     fn pass(&mut self, owner: O, chain: Vec<FileOp>, settles: bool, effects: &mut Effects<'_, O>) {
-        let last = chain.last().expect("a chain has orders");
+        let last = chain.last().expect("a chain has at least one operation");
         let watched = match last.work {
             Work::RemoveStream => Some(Watched::Removal),
             Work::Sync if last.is_append => Some(Watched::Commit {

@@ -251,7 +251,7 @@ impl EarlyLog {
 
     /// Handles a completed write. Returns the keys whose records have now reached the kernel.
     pub(crate) fn write_has_ended(&mut self, write: Write, is_written: bool, now: Now) -> Vec<Key> {
-        let keys = self.in_flight.take().expect("a batch is out");
+        let keys = self.in_flight.take().expect("a batch write is in flight");
         self.buffer = write.buffer;
         if !is_written {
             self.pause(now);

@@ -307,7 +307,7 @@ impl FileRing {
     /// Allocates the file and offset for a batch that lists `spares`. `bytes` includes its end
     /// block.
     pub(crate) fn place(&mut self, bytes: u64, spares: u64) -> (FileName, u64) {
-        let head = self.used.back_mut().expect("a batch has had room");
+        let head = self.used.back_mut().expect("the head had capacity for this batch");
         let offset = head.end;
         let bytes = bytes - BLOCK_BYTES;
         assert!(bytes <= head.room(), "a batch stays within its file");
@@ -567,7 +567,7 @@ impl FileRing {
     /// Handles the result of zeroing a file. A file that cannot be zeroed is removed.
     pub(crate) fn zeroed(&mut self, name: FileName, is_done: bool) {
         let place = self.spares.iter().position(|file| file.name == name);
-        let mut file = self.spares.remove(place.expect("a busy spare stays"));
+        let mut file = self.spares.remove(place.expect("a spare is not removed while it is being zeroed"));
         file.is_busy = false;
         if is_done {
             file.written = 0;

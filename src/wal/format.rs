@@ -66,7 +66,7 @@ const SUSPECT_STATE: u8 = 6;
 const TORN_MEMBER: u64 = 0;
 
 pub(crate) fn lower_half(number: u64) -> u32 {
-    u32::try_from(number & u64::from(u32::MAX)).expect("it is masked")
+    u32::try_from(number & u64::from(u32::MAX)).expect("the value is masked to 32 bits")
 }
 
 /// The id in the batches of a WAL's early log. It gives them their own encryption key.

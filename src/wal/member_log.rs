@@ -106,7 +106,7 @@ impl MemberLog {
         assert!(!self.is_ended && state.member == self.state.member);
         assert!((base..=last).contains(&after), "entries leave no gap");
         for _ in after..last {
-            let gone = self.entries.pop_back().expect("it is behind the base");
+            let gone = self.entries.pop_back().expect("`after` is not before the base");
             self.bytes -= gone.entry.data.len() as u64;
         }
         self.written = self.written.min(self.entries.len());

@@ -361,7 +361,7 @@ impl<O: Copy> MemberTable<O> {
             if batch.is_full() {
                 return;
             }
-            let stream = queue.pop_front().expect("it was counted");
+            let stream = queue.pop_front().expect("the loop runs once per queued member");
             let Some(slot) = self.all.get_mut(&stream).filter(|slot| slot.is_queued) else {
                 continue;
             };
@@ -385,7 +385,7 @@ impl<O: Copy> MemberTable<O> {
     pub(crate) fn written(&mut self, outputs: &mut OutputQueue<O>) {
         let mut all = std::mem::take(&mut self.sent);
         for sent in all.drain(..) {
-            let slot = self.all.get_mut(&sent.stream).expect("it stays until now");
+            let slot = self.all.get_mut(&sent.stream).expect("a member is kept while its state is in flight");
             slot.awaited_stamp.take_if(|stamp| *stamp <= sent.stamp);
             slot.early_update
                 .take_if(|number| Some(*number) == sent.number);

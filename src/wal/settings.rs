@@ -77,7 +77,7 @@ impl Settings {
     /// early log. A standalone server writes its bursts to their segments.
     pub fn early_log_kib_for_replicas(bytes_max: u64) -> u32 {
         let mib = ((bytes_max / 4) >> 20).clamp(2, 32);
-        u32::try_from(mib << 10).expect("it is clamped")
+        u32::try_from(mib << 10).expect("the size is clamped to 32 MiB")
     }
 
     /// A value for `bytes_max`. `room` is the smaller of the volume's size and `max_file_store`.

@@ -252,5 +252,5 @@ pub fn blank(bytes: u64) -> Vec<u8> {
 }
 
 fn narrow(bytes: u64) -> usize {
-    usize::try_from(bytes).expect("the file is in memory")
+    usize::try_from(bytes).expect("an in-memory file's size fits in a usize")
 }

@@ -362,7 +362,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
             if batch.is_full() {
                 return;
             }
-            let stream = self.queue.pop_front().expect("it was counted");
+            let stream = self.queue.pop_front().expect("the loop runs once per queued stream");
             if let Some(own) = self.streams.get_mut(&stream) {
                 own.write(batch, view);
                 own.is_queued = own.has_records();

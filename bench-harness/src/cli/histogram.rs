@@ -37,7 +37,7 @@ fn buckets(histogram: &Histogram<u64>) -> Vec<Bucket> {
     let mut below_ns = 0;
     for value in histogram.iter_recorded() {
         while value.value_iterated_to() >= below_ns {
-            below_ns = limits.next().expect("a histogram ends at about an hour");
+            below_ns = limits.next().expect("the bounds cover the histogram's range of about an hour");
             // Omit the empty buckets before the smallest value.
             if !buckets.is_empty() || value.value_iterated_to() < below_ns {
                 buckets.push(Bucket { below_ns, count: 0 });

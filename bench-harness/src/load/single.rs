@@ -50,7 +50,7 @@ impl<W: Wire> SingleClient<W> {
             greeting: opened.greeting.unwrap_or_default(),
             poll,
             events: Events::with_capacity(8),
-            connection: opened.connections.pop().expect("one connection was wanted"),
+            connection: opened.connections.pop().expect("one spec opens one connection"),
             clock: Clock::start(),
             counters: Counters::new(false),
             buffer: vec![0; BUFFER_BYTES],

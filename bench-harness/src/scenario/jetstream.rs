@@ -270,7 +270,7 @@ impl StreamNames {
             0 => write!(out, "{number}"),
             filters => write!(out, "{}.{}", number % filters, number / filters),
         };
-        written.expect("a Vec takes every byte");
+        written.expect("writing to a Vec cannot fail");
     }
 
     /// Returns the stream of a subject, and the subject's number within that stream.

@@ -460,7 +460,7 @@ impl Zipf {
 }
 
 fn put(out: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
-    out.write_fmt(text).expect("a Vec takes every byte");
+    out.write_fmt(text).expect("writing to a Vec cannot fail");
 }
 
 /// Maximum total length of all publishers' tables, chosen to fit a core's L2 cache.

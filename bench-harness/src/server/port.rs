@@ -20,7 +20,7 @@ pub fn free_port() -> io::Result<u16> {
     let mut refusal = None;
     for _ in 0..count {
         let step = CALLS.fetch_add(1, Ordering::Relaxed) % count;
-        let port = RANGE.start + u16::try_from((first + step) % count).expect("below 22,768");
+        let port = RANGE.start + u16::try_from((first + step) % count).expect("an offset into the port range fits in a u16");
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             Ok(_) => return Ok(port),
             Err(error) => refusal = Some(error),

@@ -47,7 +47,7 @@ pub enum Load {
 impl Load {
     /// The name on the command line.
     pub fn name(self) -> String {
-        let value = self.to_possible_value().expect("no load is hidden");
+        let value = self.to_possible_value().expect("every load has a command-line name");
         value.get_name().to_owned()
     }
 
@@ -136,7 +136,7 @@ impl Load {
             }
             Load::Streams => {
                 let built_in = ScenarioFile::built_in();
-                let streams = built_in.named("streams-64-busy").expect("it is built in");
+                let streams = built_in.named("streams-64-busy").expect("streams-64-busy is a built-in scenario");
                 (streams.clone(), 100_000.0)
             }
             Load::MqttClean => (devices(Session::Clean), 20_000.0),

@@ -501,7 +501,7 @@ fn write_text(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 fn text_length(text: &[u8]) -> u16 {
-    u16::try_from(text.len()).expect("a scenario's subjects are some hundred bytes long")
+    u16::try_from(text.len()).expect("a topic or login text fits in 65,535 bytes")
 }
 
 /// Replaces a subject's dots with slashes.

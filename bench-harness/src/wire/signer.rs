@@ -39,7 +39,7 @@ impl Signer {
     /// The fields of `CONNECT` that log the user in.
     pub(super) fn prove(&self, nonce: &str) -> [(&'static str, String); 2] {
         let signature = self.key.sign(nonce.as_bytes());
-        let signature = signature.expect("the key was made of a seed, so that it can sign");
+        let signature = signature.expect("a key pair created from a seed can sign");
         let who = match &self.jwt {
             Some(jwt) => ("jwt", jwt.clone()),
             None => ("nkey", self.key.public_key()),

@@ -381,7 +381,7 @@ fn decoded(text: &str) -> Result<Vec<u8>, TokenError> {
             .push_str("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_");
         base64.check_trailing_bits = false;
         base64.ignore.push_str("\r\n");
-        base64.encoding().expect("64 letters and two others")
+        base64.encoding().expect("the base64url specification is valid")
     });
     BASE64
         .decode(text.as_bytes())

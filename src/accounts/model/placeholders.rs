@@ -18,7 +18,7 @@ pub fn as_token(value: &str) -> String {
         if byte.is_ascii_graphic() && !is_special {
             token.push(byte.into())
         } else {
-            write!(token, "%{byte:02X}").expect("a string takes any text")
+            write!(token, "%{byte:02X}").expect("writing to a String cannot fail")
         }
     }
     token
@@ -32,7 +32,7 @@ fn as_key(value: &str) -> String {
         if byte.is_ascii_alphanumeric() || b"-_/".contains(&byte) {
             key.push(byte.into())
         } else {
-            write!(key, "={byte:02X}").expect("a string takes any text")
+            write!(key, "={byte:02X}").expect("writing to a String cannot fail")
         }
     }
     key

@@ -45,7 +45,7 @@ impl PortableStream {
                 .as_ref()
                 .map(|it| it.to_state(&config, now_seconds));
             let state =
-                record.map(|it| BackupProgress::of(&it, &config).expect("it was just written"));
+                record.map(|it| BackupProgress::of(&it, &config).expect("a progress record that was just serialized can be parsed"));
             let consumer = BackupConsumer {
                 config,
                 state: state.unwrap_or_default(),

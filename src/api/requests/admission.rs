@@ -207,7 +207,7 @@ impl Request {
     pub fn all() -> impl Iterator<Item = (String, Request)> {
         let of_jetstream = Call::patterns().map(|pattern| {
             let subject = format!("$JS.API.{pattern}");
-            let kind = Call::of(subject.as_bytes()).expect("its own pattern").kind;
+            let kind = Call::of(subject.as_bytes()).expect("every API pattern parses as a request").kind;
             (subject, Request::JetStream(kind))
         });
         let of_server = Request::OF_SERVER

@@ -227,7 +227,7 @@ impl Archiver {
             (Work::Audit(audit), Ok(_)) => self.finish_audit(audit, now),
             (Work::Open(check, last, readable), Ok(_)) => {
                 self.recorder.begin(last, readable);
-                let id = job.deployment.as_ref().expect("it is open").id;
+                let id = job.deployment.as_ref().expect("a successful open job has a deployment").id;
                 let writer = self.setup.writer;
                 self.log(Level::Info, format!("belongs to deployment {id:016x}, and this server is its writer {writer:016x}"));
                 self.collect_at = now.after(FIRST_COLLECTION_AFTER);

@@ -206,7 +206,7 @@ impl Streams {
     /// Forces all streams to be compared with the bucket again. No job may hold a stream.
     pub(super) fn forget_uploads(&mut self) {
         for entry in self.all.values_mut() {
-            *entry.uploader.as_mut().expect("no job is out") = Uploader::Unknown;
+            *entry.uploader.as_mut().expect("no job holds an uploader during a reset") = Uploader::Unknown;
         }
     }
 
@@ -235,7 +235,7 @@ impl Streams {
         let entry = self.dequeued(number);
         Some((
             entry.listed.clone(),
-            entry.uploader.take().expect("no job has a queued stream"),
+            entry.uploader.take().expect("a queued stream holds its uploader"),
         ))
     }
 
@@ -249,7 +249,7 @@ impl Streams {
         let entry = self
             .all
             .get_mut(&number)
-            .expect("a stream stays while a job has it");
+            .expect("a stream's entry is kept while a job holds its uploader");
         // The job may have attached the tap (the stream's feed of changes for the archive) after
         // the stream was listed, so the listed state is stale.
         if let (Uploader::Following(_), TapState::Detached | TapState::Unloaded) =
@@ -277,7 +277,7 @@ impl Streams {
     }
 
     fn enqueue(&mut self, number: u64, terms: UploadInputs) {
-        let entry = self.all.get_mut(&number).expect("the caller has found it");
+        let entry = self.all.get_mut(&number).expect("the caller passes the number of a known stream");
         if let Some(uploader) = &mut entry.uploader
             && std::mem::take(&mut entry.is_doubted)
         {

@@ -41,7 +41,7 @@ impl Parts {
         if !self.0.last().is_some_and(has_room) {
             self.0.push(Default::default());
         }
-        let (streams, content) = self.0.last_mut().expect("it has one");
+        let (streams, content) = self.0.last_mut().expect("a part was just pushed if none existed");
         // The first element of `manifest` is the stream number.
         streams.push(delta.manifest[0]);
         delta.write(content);
@@ -57,7 +57,7 @@ impl Parts {
             parts.push(part);
         }
         let index = frames::seal(key, &format!("{name}#"), &index);
-        let length = u32::try_from(index.len()).expect("an index is short");
+        let length = u32::try_from(index.len()).expect("a bundle's index is smaller than 4 GiB");
         let head = [&MAGIC[..], &length.to_le_bytes(), &index].concat();
         parts.insert(0, head);
         parts.concat()

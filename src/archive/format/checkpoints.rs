@@ -119,7 +119,7 @@ impl Upload {
         out.number(unless(self.bundles_end, head.next_bundle));
         self.bundles
             .serialize_into(&mut *out)
-            .expect("a vector takes all bytes");
+            .expect("writing to a Vec cannot fail");
         let segments = self.segments.as_deref();
         let segments = segments.filter(|it| it.len() <= SEGMENTS_MAX);
         out.number(segments.map_or(0, |it| it.len() as u64 + 1));

@@ -26,7 +26,7 @@ enum Guard {
 pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
     let mut object = Vec::with_capacity(content.len() + content.len() / 256 + 128);
     object.extend([&MAGIC[..], &master.id().to_le_bytes(), &random::<16>()].concat());
-    let guard = Guard::new(master, name, &object).expect("the head is ours");
+    let guard = Guard::new(master, name, &object).expect("the header was just built with this key");
     let mut packed = vec![0; snap::raw::max_compress_len(content.len().min(FRAME_BYTES))];
     let mut encoder = snap::raw::Encoder::new();
     let count = content.len().div_ceil(FRAME_BYTES).max(1);
@@ -34,11 +34,11 @@ pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
         let plain = &content[index * FRAME_BYTES..content.len().min((index + 1) * FRAME_BYTES)];
         let length = encoder
             .compress(plain, &mut packed)
-            .expect("the buffer has room");
+            .expect("the buffer fits the worst case of compression");
         let tag = guard.seal(position(index, index + 1 == count), &mut packed[..length]);
         object.extend(
             u32::try_from(length + tag.len())
-                .expect("a frame is short")
+                .expect("a frame is far below any size limit")
                 .to_le_bytes(),
         );
         object.extend_from_slice(&packed[..length]);
@@ -108,7 +108,7 @@ impl Guard {
             Guard::Cipher(key) => {
                 let nonce = Nonce::assume_unique_for_key(position);
                 let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), packed);
-                tag.expect("a frame is short").as_ref().to_vec()
+                tag.expect("a frame is far below any size limit").as_ref().to_vec()
             }
         }
     }

@@ -9,7 +9,7 @@ use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use aws_lc_rs::{hmac, pbkdf2};
 use std::num::NonZeroU32;
 
-const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
+const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("the round count is not zero");
 
 /// The default value disables encryption.
 #[derive(Clone, Debug, Default)]

@@ -100,7 +100,7 @@ impl Inventory {
         }
         for set in [&self.alive, &self.erased] {
             set.serialize_into(&mut out)
-                .expect("a vector takes all bytes");
+                .expect("writing to a Vec cannot fail");
         }
         out
     }

@@ -188,7 +188,7 @@ impl<'a> Reader<'a> {
         point: &mut Point,
         each: &mut EachMessage<'_>,
     ) -> Result<u64, Error> {
-        let own = point.place.expect("a reader has found it").manifest;
+        let own = point.place.expect("a point returned by a reader has a position").manifest;
         let earlier = &manifests[..manifests.partition_point(|it| *it <= own)];
         let is_first = |it: &ManifestName| it.time <= since || it.kind == ManifestKind::End;
         let first = earlier.iter().rposition(is_first).unwrap_or(0);

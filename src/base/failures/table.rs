@@ -229,7 +229,7 @@ impl FailureTable {
         let key = least.expect("the account has detailed rows").0.clone();
         *count -= 1;
 
-        let row = self.rows.remove(&key).expect("it was just found");
+        let row = self.rows.remove(&key).expect("the victim's key was just found in the table");
         match self.rows.entry(self.summary_key(key)) {
             Entry::Occupied(summary) => summary.into_mut().merge(row),
             Entry::Vacant(summary) => _ = summary.insert(row),

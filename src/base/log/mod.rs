@@ -127,7 +127,7 @@ impl ClientIdentity {
         let mut end = 0;
         let starts = [shown, program, account].map(|field| {
             end += field.len();
-            u32::try_from(end).expect("names fit a control line")
+            u32::try_from(end).expect("the fields are no longer than a control line")
         });
         let text = [shown, program, account, user].concat().into();
         ClientIdentity { text, starts }

@@ -48,7 +48,7 @@ pub fn is_copy(subject: &[u8]) -> bool {
 
 /// Hashes a JetStream domain, or the name of a single server, to a non-zero site ID.
 pub fn site_named(name: &str) -> u32 {
-    u32::try_from(fnv_1a_64(name.as_bytes()) >> 33).expect("it has 31 bits") + 1
+    u32::try_from(fnv_1a_64(name.as_bytes()) >> 33).expect("a u64 shifted right by 33 fits in a u32") + 1
 }
 
 /// The MQTT listener, and the settings for MQTT clients, including those on WebSocket.

@@ -102,7 +102,7 @@ impl Queue {
             return frame.size_max();
         }
         let mut cut = self.cut.take().unwrap_or_else(|| {
-            let to = self.large.pop_front().expect("a frame waits");
+            let to = self.large.pop_front().expect("the queue is not empty, so a large frame is waiting");
             let cut = PartialFrame::new(to, &self.pop(to));
             writer.begin(self.number, to, cut.left);
             cut
@@ -120,7 +120,7 @@ impl Queue {
 
     fn pop(&mut self, to: Address) -> Frame {
         let frame = self.lines.get_mut(&to).and_then(VecDeque::pop_front);
-        let frame = frame.expect("a listed stream has a frame");
+        let frame = frame.expect("a scheduled stream has a frame");
         self.bytes -= weight(&frame);
         frame
     }
@@ -169,7 +169,7 @@ impl PartialFrame {
             }
             chunks.extend([Bytes::from(std::mem::take(copied)), payload.clone()]);
         });
-        written.expect("appends and pieces cross the network");
+        written.expect("appends and chunks can always be encoded");
         chunks.push_back(copied.into());
         let left = chunks.iter().map(Bytes::len).sum();
         PartialFrame { to, chunks, left }

@@ -94,7 +94,7 @@ impl<'a, S: Sink> Writer<'a, S> {
         *self.sent += (HEAD_BYTES + len) as u64;
         self.sink.write(|out| out.extend(head(PART + queue, len)));
         while len > 0 {
-            let chunk = chunks.front_mut().expect("the chunks have so many bytes");
+            let chunk = chunks.front_mut().expect("the chunks hold at least `len` bytes");
             let count = len.min(chunk.len());
             if count < SHARED_TAIL_BYTES {
                 self.sink

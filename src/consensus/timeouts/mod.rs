@@ -128,7 +128,7 @@ impl Group {
             return false;
         }
         let is_held_up = |peer| known_peers.is_up(peer) && known_peers.is_slow(peer, now);
-        let period = TICK * u32::try_from(ELECTION_TICKS).expect("it is small");
+        let period = TICK * u32::try_from(ELECTION_TICKS).expect("ELECTION_TICKS fits in a u32");
         let began_at = Now::from_duration(now.since(Now::ZERO).saturating_sub(period));
         // Heartbeats cannot overtake the bytes in flight, and a link may slow down while those are
         // in flight.

@@ -67,7 +67,7 @@ pub(super) fn even_out(
             Some(place) => {
                 // Move the skipped items to the back, so that the next search starts after them.
                 queue.rotate_left(place);
-                let item = queue.pop_front().expect("it was found");
+                let item = queue.pop_front().expect("the item was just rotated to the front");
                 loads[from] -= item.weight;
                 loads[to] += item.weight;
                 moves += 1;

@@ -284,7 +284,7 @@ impl<'a> Planning<'a> {
         let from = self.streams[id]
             .leader
             .replace(to)
-            .expect("it has a leader");
+            .expect("only a stream with a leader has its leader moved");
         self.held[from].leaders -= 1;
         self.held[to].leaders += 1;
     }

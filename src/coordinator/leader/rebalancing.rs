@@ -258,7 +258,7 @@ impl Rebalancing {
     }
 
     fn go_on(&mut self, round: &mut RoundContext<'_>, draft: &mut CatalogChangeSet) {
-        let run = self.run.as_mut().expect("it runs");
+        let run = self.run.as_mut().expect("a run is active");
         let now = round.context.time.now;
         let streams = &round.catalog.streams;
         let is_moving = |number: &u64| {
@@ -297,7 +297,7 @@ impl Rebalancing {
             if run.steps[place].what == MoveKind::Replica && run.last_move.is_some_and(is_early) {
                 return;
             }
-            let step = run.steps.remove(place).expect("it was found");
+            let step = run.steps.remove(place).expect("the index comes from `position`");
             self.sent.insert((step.number, step.what, step.to), now);
             let Some(stream) = streams.get(&step.number).filter(|it| is_movable(it)) else {
                 continue;
@@ -318,7 +318,7 @@ impl Rebalancing {
     }
 
     fn plan_next(&mut self, round: &mut RoundContext<'_>) {
-        let run = self.run.as_mut().expect("it runs");
+        let run = self.run.as_mut().expect("a run is active");
         if !std::mem::replace(&mut run.has_rested, true) {
             return self.next_at = Some(round.context.time.now.after(PLAN_REST));
         }
@@ -338,7 +338,7 @@ impl Rebalancing {
             };
             return self.end(&how, round);
         }
-        let run = self.run.as_mut().expect("it runs");
+        let run = self.run.as_mut().expect("a run is active");
         run.steps = steps.into();
         run.has_rested = false;
         for stream in unsettled(round) {

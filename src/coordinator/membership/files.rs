@@ -86,7 +86,7 @@ impl StaleCatalog {
     /// Builds a replica from these files for a rescue. If the cluster id was lost with the Raft
     /// log, uses the id that another server knows, or a new one.
     pub(super) fn revive(mut self, cluster: Option<u64>, context: &mut Context) -> CatalogReplica {
-        let mark = self.mark.expect("it has a position");
+        let mark = self.mark.expect("only a catalog with a position is rescued");
         let rng = &mut context.rng;
         self.log.replicate(mark, Some(mark));
         let me = context.known_peers.me;

@@ -68,7 +68,7 @@ impl StoreKey {
         let name = *hmac::sign(&key, b"name")
             .as_ref()
             .first_chunk()
-            .expect("32 bytes");
+            .expect("an HMAC-SHA-256 tag has 32 bytes");
         Ok(StoreKey {
             key,
             name,
@@ -94,7 +94,7 @@ impl StoreKey {
             key_name: self.name,
             id,
         };
-        Ok(self.cipher_of(header).expect("it has the name of this key"))
+        Ok(self.cipher_of(header).expect("the header was built with this key's name"))
     }
 
     /// Encrypts the whole content of a new file, and prepends its header.
@@ -183,7 +183,7 @@ impl FileCipher {
 impl trunkline_wal::Cipher for StoreKey {
     fn apply(&self, wal: u64, batch: u64, body: &mut [u8]) {
         let key = hmac::sign(&self.key, &wal.to_le_bytes());
-        let key: [u8; 32] = key.as_ref().try_into().expect("32 bytes");
+        let key: [u8; 32] = key.as_ref().try_into().expect("an HMAC-SHA-256 tag has 32 bytes");
         let mut nonce = [0; 12];
         nonce[..8].copy_from_slice(&batch.to_le_bytes());
         ChaCha20::new(&key.into(), &nonce.into()).apply_keystream(body);

@@ -27,7 +27,7 @@ pub(super) const HAS_PLAIN: &str = "%plain";
 
 const MAGIC: &[u8; 8] = b"TRKLKEY\x01";
 const FILE_BYTES: u64 = 76;
-const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
+const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("the number of rounds is not zero");
 
 /// The decrypted content of a store's key files.
 pub(crate) struct Unlocked {
@@ -150,7 +150,7 @@ fn sealer(key: &str, salt: &[u8; 16]) -> LessSafeKey {
         key.as_bytes(),
         &mut derived,
     );
-    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &derived).expect("the length fits"))
+    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &derived).expect("the derived key has the length that AES-256 needs"))
 }
 
 /// A fixed nonce is safe, because each salt yields a key that seals only once.

@@ -141,7 +141,7 @@ pub(super) fn write(from: &LogFile, length: u32, to: &LogFile) -> io::Result<()>
     let mut encoder = Encoder::new();
     let mut out = Vec::new();
     let mut at = HEAD_BYTES + table_bytes(length);
-    let place = |at: u32, out: &[u8]| at + u32::try_from(out.len()).expect("one slice");
+    let place = |at: u32, out: &[u8]| at + u32::try_from(out.len()).expect("the length of one slice fits in a u32");
     for offset in (0..length).step_by(SLICE_BYTES as usize) {
         let slice = from.decrypted(offset, SLICE_BYTES)?;
         if place(0, &slice) != SLICE_BYTES.min(length - offset) {

@@ -52,7 +52,7 @@ pub(crate) fn unpack(store: &StoreDirectory, path: &Path) -> io::Result<()> {
         copy(new, |offset| old.read(offset, SLICE_BYTES).map(Vec::from))
     })?;
     // Make the rename durable, or later writes could go to a file that a crash rolls back.
-    File::open(path.parent().expect("a stream's directory"))?.sync_all()
+    File::open(path.parent().expect("a segment is inside its stream's directory"))?.sync_all()
 }
 
 fn copy(to: &LogFile, read: impl Fn(u32) -> io::Result<Vec<u8>>) -> io::Result<()> {

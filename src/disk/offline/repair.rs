@@ -120,7 +120,7 @@ fn repair(
     })?;
     staging.make_durable().map_err(Failure::Target)?;
     let kept = free_name(path);
-    let streams = path.parent().expect("it is in a store");
+    let streams = path.parent().expect("a stream's directory has a parent in the store");
     let swapped =
         staging::exchange(&new, path, &kept).and_then(|()| File::open(streams)?.sync_all());
     swapped.map_err(|error| Failure::Target(failure(path)(error)))?;
@@ -154,7 +154,7 @@ fn free_name(stream: &Path) -> PathBuf {
     (1..u32::MAX)
         .map(name)
         .find(|name| !name.exists())
-        .expect("a directory has fewer entries")
+        .expect("a directory has fewer than u32::MAX entries")
 }
 
 impl DamagedStream {

@@ -173,7 +173,7 @@ impl Staging {
             });
             let result = work();
             drop(is_running);
-            let flushed = flusher.join().expect("a flush does not panic");
+            let flushed = flusher.join().expect("the sync thread does not panic");
             flushed.map(|()| result).map_err(failure(&self.path))
         })
     }

@@ -84,7 +84,7 @@ impl ChoreJob {
                 put.map(drop).inspect_err(|error| disk.report(&path, error))
             }
             Chore::Zero { file, bytes } => {
-                let open = self.file.expect("a WAL zeroes only the files that it has");
+                let open = self.file.expect("a zero job carries its open file");
                 disk.attempt(&path_of(root, *file), || open.zero(*bytes))
             }
             Chore::Shorten(name) => {

@@ -140,7 +140,7 @@ impl WalDirectory {
         let file = File::open(self.path.join(name.to_string()))?;
         let length = file.metadata()?.len().min(name.bytes());
         let length = u32::try_from(length).map_err(io::Error::other)?;
-        let block = u32::try_from(BLOCK).expect("a block is small");
+        let block = u32::try_from(BLOCK).expect("the block size fits in a u32");
         let mut content = Vec::with_capacity(length as usize);
         for start in (0..length).step_by(READ_BYTES as usize) {
             let bytes = READ_BYTES.min(length - start);
@@ -221,7 +221,7 @@ impl WalDirectory {
         if !self.exists {
             return Ok(());
         }
-        let store = self.path.parent().expect("it is in the store");
+        let store = self.path.parent().expect("the WAL directory has the store as its parent");
         if !self.path.is_symlink() && self.path.metadata()?.dev() == store.metadata()?.dev() {
             return removal::remove(&self.path);
         }

@@ -51,7 +51,7 @@ impl WalFile {
     /// Like `create`, but if `is_prewritten` is false and the file supports direct writes, the
     /// space is only allocated instead of being filled with zeros.
     pub(super) fn make_with(path: &Path, bytes: u64, is_prewritten: bool) -> io::Result<WalFile> {
-        let directory = File::open(path.parent().expect("the file is in the store"))?;
+        let directory = File::open(path.parent().expect("a WAL file has a parent directory"))?;
         let kind = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
         let may_be_direct = kind.is_ok_and(|kind| DIRECT_FILE_SYSTEMS.contains(&kind));
         let is_local = may_be_direct || kind.is_ok_and(|it| OTHER_LOCAL_FILE_SYSTEMS.contains(&it));
@@ -200,7 +200,7 @@ pub(super) fn replace(path: &Path, fill: impl Fn(&File) -> io::Result<()>) -> io
     options.write(true).create(true).truncate(true).mode(0o600);
     let file = options.open(&unfinished)?;
     // On btrfs, disable copy-on-write, so that a later write needs no new blocks.
-    let directory = File::open(path.parent().expect("the file is in the store"))?;
+    let directory = File::open(path.parent().expect("a WAL file has a parent directory"))?;
     if u32::try_from(rustix::fs::fstatfs(&directory)?.f_type) == Ok(BTRFS) {
         let _ = ioctl_setflags(&file, IFlags::NOCOW);
     }

@@ -71,7 +71,7 @@ pub(super) fn submit_write(
     if !thread.work.is_running {
         return Err(job);
     }
-    let kib = u32::try_from(job.write.bytes().len() >> 10).expect("a batch is small");
+    let kib = u32::try_from(job.write.bytes().len() >> 10).expect("a batch's size in KiB fits in a u32");
     let wait_max = WAIT_MAX + WAIT_PER_KIB * kib;
     let earlier = thread.work.waiting.replace(job);
     assert!(earlier.is_none(), "one batch is out at a time");

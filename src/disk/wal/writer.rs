@@ -73,7 +73,7 @@ impl WalWriter {
     /// Returns a batch's file, which stays open while the batch is in flight.
     fn file_of(&self, write: &Write) -> &Arc<WalFile> {
         let file = self.files.get(&write.file);
-        file.expect("a WAL writes only to the files that it has")
+        file.expect("a batch's file is open in this writer")
     }
 
     /// Returns the descriptor for a write on the shard's ring, or `None` if the thread should write

@@ -52,7 +52,7 @@ impl Answers {
         let batch = self.waiting.front_mut()?;
         let own = &mut self.bytes[self.left..self.left + batch.to + batch.payload];
         let (subjects, payload) = own.split_at_mut(batch.to);
-        let (length, subjects) = subjects.split_first_chunk().expect("it has a subject");
+        let (length, subjects) = subjects.split_first_chunk().expect("a queued batch has at least one subject");
         let to = &subjects[..u32::from_ne_bytes(*length) as usize];
         // The first acknowledgement uses the stored payload as it is. Each later one increments it.
         if std::mem::replace(&mut batch.form, Form::BegunBatch) == Form::BegunBatch {
@@ -105,7 +105,7 @@ impl AckWriter<'_> {
             (self.first, self.at) = (sequence, self.answers.bytes.len());
         }
         self.end = sequence + 1;
-        let length = u32::try_from(to.len()).expect("it has come in a message");
+        let length = u32::try_from(to.len()).expect("a reply subject is shorter than 4 GiB");
         self.answers.bytes.extend_from_slice(&length.to_ne_bytes());
         self.answers.bytes.extend_from_slice(to);
     }

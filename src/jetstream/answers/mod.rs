@@ -141,8 +141,8 @@ impl Answers {
 
     /// Marks the last response as a service's message, and sets its reply subject.
     pub fn mark_as_of_service(&mut self, reply: &[u8]) {
-        let last = self.waiting.back_mut().expect("it has just been pushed");
-        last.reply = u32::try_from(reply.len()).expect("it has come in a message");
+        let last = self.waiting.back_mut().expect("the caller has just queued a response");
+        last.reply = u32::try_from(reply.len()).expect("a reply subject is shorter than 4 GiB");
         last.topic = Topic::Service;
         last.reviews_left = 0;
         self.bytes.extend_from_slice(reply);
@@ -151,7 +151,7 @@ impl Answers {
     /// Sets the kind of the last response. The default is [`Topic::Reply`].
     #[inline]
     pub fn mark(&mut self, topic: Topic) {
-        let last = self.waiting.back_mut().expect("it has just been pushed");
+        let last = self.waiting.back_mut().expect("the caller has just queued a response");
         last.topic = topic;
     }
 
@@ -176,7 +176,7 @@ impl Answers {
 
     /// Limits the wait of the last response to `reviews` calls of [`Answers::review`].
     pub fn limit_wait(&mut self, reviews: u8, is_report: bool) {
-        let last = self.waiting.back_mut().expect("it has just been pushed");
+        let last = self.waiting.back_mut().expect("the caller has just queued a response");
         last.reviews_left = reviews;
         last.is_report = is_report;
     }

@@ -70,7 +70,7 @@ impl Placement {
 
     /// Records that a stream has moved to `host`.
     pub(crate) fn relocate(&mut self, name: &str, host: ShardId) {
-        let placed = self.remove(name).expect("it is not deleted while it moves");
+        let placed = self.remove(name).expect("a stream is not deleted while it moves");
         *self.counts[host.index()].get_or_insert(0) += 1;
         let placed = Placed { host, ..placed };
         self.streams.insert(name.to_owned(), placed);

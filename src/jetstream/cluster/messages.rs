@@ -348,7 +348,7 @@ impl DefinitionChanges {
 }
 
 pub fn write(message: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(message).expect("all keys are texts")
+    serde_json::to_vec(message).expect("all map keys in these messages are strings")
 }
 
 pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

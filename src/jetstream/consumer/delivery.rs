@@ -78,7 +78,7 @@ impl Recipients {
         if self.others.is_empty() {
             return &self.first;
         }
-        let index = usize::try_from(index).expect("a run is short");
+        let index = usize::try_from(index).expect("the length of a batch fits in a usize");
         let other = (index % (1 + self.others.len())).checked_sub(1);
         other.map_or(&self.first, |other| &self.others[other])
     }
@@ -104,7 +104,7 @@ impl Sequences {
         if sequence != self.last.end {
             debug_assert!(sequence > self.last.end, "sequences ascend");
             if self.earlier.is_empty() {
-                let gaps = usize::try_from(1 + further).expect("a run is short");
+                let gaps = usize::try_from(1 + further).expect("the length of a batch fits in a usize");
                 self.earlier.reserve_exact(gaps);
             }
             self.earlier.push(self.last.clone());

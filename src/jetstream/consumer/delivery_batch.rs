@@ -212,7 +212,7 @@ impl Consumer {
                     .record_batch_without_acks(amount.messages, sequences.last(), now)
             }
             self.activity.delivered(now);
-            let count = usize::try_from(amount.messages).expect("a run is short");
+            let count = usize::try_from(amount.messages).expect("the length of a batch fits in a usize");
             log.meter
                 .count(count * self.progress.pending().price_of_growth());
             let delivery = Delivery {

@@ -70,7 +70,7 @@ impl EarlyAcks {
     }
 
     fn pop(&mut self) -> EarlyAck {
-        let ack = self.acks.pop_front().expect("an ack waits");
+        let ack = self.acks.pop_front().expect("the queue of early acks is not empty");
         self.bytes -= ack.bytes();
         if self.acks.is_empty() {
             self.acks = VecDeque::new();

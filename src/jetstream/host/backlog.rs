@@ -78,7 +78,7 @@ impl QueuedMessage {
         let (reply, rest) = rest.split_at(self.lengths[1]);
         let (headers, payload) = rest.split_at(self.lengths[2]);
         Publication {
-            subject: Subject::new(subject).expect("it was copied from a subject"),
+            subject: Subject::new(subject).expect("the bytes were copied from a valid subject"),
             reply,
             headers,
             payload,

@@ -72,7 +72,7 @@ impl StreamView<'_> {
 
     pub(super) fn announce_failure(&mut self, misnamed: Option<Entry>) {
         let slot = &*self.slot;
-        let (closed, failure) = (slot.closed().zip(slot.failure())).expect("it has failed");
+        let (closed, failure) = (slot.closed().zip(slot.failure())).expect("the stream is in the failed state");
         self.context.send_to_front(ToFront::Status(Box::new(Status {
             id: slot.id,
             name: slot.name.clone(),
@@ -83,7 +83,7 @@ impl StreamView<'_> {
 
     pub(super) fn report_failure(&mut self) {
         let slot = &*self.slot;
-        let why = slot.failure().expect("it has failed").outage.text();
+        let why = slot.failure().expect("the stream is in the failed state").outage.text();
         let what = format!("is offline, and will be retried: {why}");
         self.context.responder.report(&slot.name, &what);
     }
@@ -91,7 +91,7 @@ impl StreamView<'_> {
     /// Starts the next attempt if it is due, or else sets the timer for it.
     pub(super) fn run_failed(&mut self) {
         let slot = &mut *self.slot;
-        let retry_at = slot.failure().expect("it has failed").retry_at;
+        let retry_at = slot.failure().expect("the stream is in the failed state").retry_at;
         if retry_at > self.context.responder.time.now {
             self.context
                 .scheduler
@@ -119,7 +119,7 @@ impl StreamView<'_> {
 impl StreamHost {
     /// Renames an offline stream, after the catalog has given it the name found in its files.
     pub(super) fn rename(&mut self, id: StreamId, entry: Entry) {
-        let key = self.streams.key_of(id).expect("the front knows the stream");
+        let key = self.streams.key_of(id).expect("the frontend only renames streams that this host has");
         // Drop the subscriptions for the old name.
         self.view(key).serve(false, false);
         self.streams.rename(key, &entry.config.name);

@@ -157,7 +157,7 @@ impl StreamView<'_> {
 
     fn fail_for_config(&mut self, salvage: Salvage) {
         self.fail(Outage::LostConfig, None);
-        *self.slot.salvage().expect("it has just failed") = salvage;
+        *self.slot.salvage().expect("`handle_open_failure` has put the stream in the failed state") = salvage;
     }
 
     /// Opens the stream for messages, once it has reread the state that it needs.

@@ -307,7 +307,7 @@ impl JetStreamAccount {
     }
 
     fn front_mut(&mut self) -> &mut Front {
-        self.front.as_mut().expect("the front is on this shard")
+        self.front.as_mut().expect("the frontend is on this shard")
     }
 
     /// Changes the account's and the server's limits. Data that is already stored stays.

@@ -391,7 +391,7 @@ impl StreamTable {
 }
 
 pub(super) fn call_of(subject: &[u8]) -> Call<'_> {
-    Call::of(subject).expect("the front forwards only requests that it knows")
+    Call::of(subject).expect("the frontend only forwards requests whose subject it has parsed")
 }
 
 /// The error for a request to a stream that has failed or was deleted.

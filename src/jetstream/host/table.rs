@@ -70,7 +70,7 @@ impl StreamTable {
 
     /// Removes a stream's slot. Its key may then be reused.
     pub(super) fn remove(&mut self, context: &mut HostContext, key: u32) {
-        let slot = self.slots.remove(key).expect("it is removed once");
+        let slot = self.slots.remove(key).expect("a stream's slot is removed only once");
         self.by_id.remove(&slot.id);
         self.hashed_ids.remove(slot.id);
         context.scheduler.forget(key, slot.wake);

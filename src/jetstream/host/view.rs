@@ -97,7 +97,7 @@ impl StreamView<'_> {
             self.run_background(room, clients);
         }
         let slot = &mut *self.slot;
-        let open = slot.as_open_mut().expect("it has just been used");
+        let open = slot.as_open_mut().expect("the stream is still open");
         let was_ready = open.stream.is_ready();
         let has_more = open.run(&room, time, clients);
         // The background work (mirror, sources and service) ran before the stream did, and may have

@@ -168,7 +168,7 @@ impl Stream {
         let mut long = 0;
         let mut has_ended = false;
         while long < JOBS_PER_SLICE && slice.goes_on(&self.core.log) {
-            let mut job = self.jobs.others.pop_front().expect("they were counted");
+            let mut job = self.jobs.others.pop_front().expect("the budget does not exceed the number of queued jobs");
             let own = self.run_job(&mut job);
             self.jobs.adopt_dropped(&mut self.core);
             self.core.log.meter.count(price::LOOK_UP);

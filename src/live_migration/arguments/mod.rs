@@ -138,7 +138,7 @@ impl Arguments {
         for account in &mut accounts {
             account.selection.drops_placement = matches.get_flag("no-placement");
         }
-        let duration = |flag| *matches.get_one(flag).expect("it has a default");
+        let duration = |flag| *matches.get_one(flag).expect("the flag has a default value");
         let positions = matches.get_many("source-position").into_iter().flatten();
         let renames = matches.get_many("rename-account").into_iter().flatten();
         let choices = MigrationOptions {

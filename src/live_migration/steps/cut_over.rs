@@ -87,7 +87,7 @@ async fn close_and_open<'a>(
     let fenced = fences.map(|it| it.epoch).max();
     let kinds = |own: &Migration| {
         let place = accounts.iter().position(|it| std::ptr::eq(it, own));
-        surveys[place.expect("it is one of them")].kinds(own)
+        surveys[place.expect("the migration is one of `accounts`")].kinds(own)
     };
     let hold = CutOverLock::take(accounts, kinds, fenced.unwrap_or(0), Phase::Closing).await?;
     // If no other cut-over is under way, it is certain that no copy is open, even without reading

@@ -115,7 +115,7 @@ impl<'a> LateChanges<'a, '_> {
 
     fn index_of(&self, own: &Migration) -> usize {
         let index = self.accounts.iter().position(|it| std::ptr::eq(it, own));
-        index.expect("it is one of them")
+        index.expect("the migration is one of `accounts`")
     }
 }
 

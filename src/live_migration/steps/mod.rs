@@ -100,7 +100,7 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
     let migration = |(old, new, selection, report): (Side, Option<Side>, Selection, Report)| {
         let sides = Sides {
             old,
-            new: new.expect("each account has one"),
+            new: new.expect("every account has a new side, as checked above"),
             drops_placement: selection.drops_placement,
             load: Rc::clone(&load),
             copied: Cell::default(),

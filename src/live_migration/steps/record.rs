@@ -396,7 +396,7 @@ pub(super) async fn change_with<T>(
     let mut write = |subject: &str, payload: &str, replaces: bool| {
         sequence += 1;
         let message = NewMessage {
-            subject: Subject::new(subject.as_bytes()).expect("a stream's name is a token"),
+            subject: Subject::new(subject.as_bytes()).expect("record subjects are built from stream names, which are valid tokens"),
             headers: b"",
             payload: payload.as_bytes(),
             time: wall_nanos(),

@@ -276,7 +276,7 @@ fn changed_progress(own: &Migration) -> BTreeMap<String, String> {
             verified: verified.clone(),
             acks: (acks.of(stream).map(|it| it.within(ACKS_BYTES_MAX))).unwrap_or_default(),
         };
-        let payload = serde_json::to_string(&progress).expect("it has no map with odd keys");
+        let payload = serde_json::to_string(&progress).expect("the progress has only maps whose keys JSON can represent");
         if !own.run.has_lost(stream) && saved.get(stream) != Some(&payload) {
             changed.insert(stream.clone(), payload);
         }
@@ -316,7 +316,7 @@ pub(super) async fn finish(own: &Migration) -> Result<()> {
             return Ok(());
         };
         let later = record.runs.split_off(index + 1);
-        let mut run = record.runs.pop().expect("it was found");
+        let mut run = record.runs.pop().expect("this run is the last one after the split");
         // A run without an unfinished copy may be about to create its first one.
         let is_needed = |it: &Run| {
             !it.selection.overlaps(&own.selection) && !it.has_ended

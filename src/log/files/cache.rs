@@ -105,7 +105,7 @@ impl Cache {
     }
 
     fn remove(&mut self, place: usize) {
-        let (_, range) = self.pieces.remove(place).expect("the caller has found it");
+        let (_, range) = self.pieces.remove(place).expect("the position is that of a cached chunk");
         self.unvisited -= usize::from(place < self.unvisited);
         self.bytes -= bytes_of(&range);
     }

@@ -152,7 +152,7 @@ impl Checkpoints {
             (Purpose::CommitBatch(_), Some(_)) => self.give_up(),
             (Purpose::Checkpoint, _) => {
                 self.is_cutting = false;
-                match (self.out.take().expect("its orders were out"), error) {
+                match (self.out.take().expect("a checkpoint operation is in flight"), error) {
                     (CheckpointOp::LastSlice, None) => {
                         self.has_draft_file &= !self.is_large;
                         self.failures = 0;
@@ -433,7 +433,7 @@ impl Checkpointer<'_> {
 
     fn source(&self) -> CheckpointSource<'_> {
         CheckpointSource {
-            files: self.files.as_deref().expect("the log is in files"),
+            files: self.files.as_deref().expect("the log uses file storage"),
             messages: self.messages,
             views: self.views,
             changes: self.changes,

@@ -54,7 +54,7 @@ impl Files {
 
     /// Appends a record to the open segment.
     fn append_record(&mut self, segments: &mut Segments, record: &Record<'_>) {
-        let segment = segments.back_mut().expect("one segment is open");
+        let segment = segments.back_mut().expect("a log always has an open segment");
         if let Some(closed) = segment.append_record(record) {
             self.cache.add(segment.number(), closed);
         }

@@ -420,7 +420,7 @@ impl Compactor {
         changes: u64,
         first: Sequence,
     ) -> AfterSlice {
-        let present = self.present.as_mut().expect("its work was out");
+        let present = self.present.as_mut().expect("a compaction is in progress");
         // A checkpoint distinguishes a copy from its original by length, so the copy must be
         // shorter.
         if present.to >= present.end {
@@ -454,7 +454,7 @@ impl Compactor {
         segment: &mut Segment,
         states: &mut StateLocations,
     ) -> Copied {
-        let present = self.present.as_mut().expect("its work was out");
+        let present = self.present.as_mut().expect("a compaction is in progress");
         present.stage = Stage::Replaced;
         let copied = std::mem::take(&mut present.copied);
         states.take_copied(present.old);
@@ -465,7 +465,7 @@ impl Compactor {
 
     /// Completes the compaction, once no crash can bring the old file back.
     pub(crate) fn finish(&mut self, segment: &mut Segment) {
-        let open = self.present.take().expect("its work was out").open;
+        let open = self.present.take().expect("a compaction is in progress").open;
         if let Some(file) = &mut segment.file {
             file.removed_in.retain(|removed_in| *removed_in >= open);
         }

@@ -146,7 +146,7 @@ impl CheckpointDraft {
 }
 
 fn field_of(segment: &Segment) -> Vec<u8> {
-    let file = segment.file.as_ref().expect("the log is in files");
+    let file = segment.file.as_ref().expect("the log uses file storage");
     let mut field = Vec::new();
     add_field(&mut field, |out| {
         out.extend(segment.base.to_le_bytes());

@@ -168,7 +168,7 @@ impl FileOpQueue {
     ) -> Option<(Purpose, Option<FileError>)> {
         let mut jobs = self.jobs.iter();
         let index = jobs.position(|job| *job.tickets.start() == ticket);
-        let index = index.expect("each order has one result, and linked ones come in turn");
+        let index = index.expect("each operation has one result, and linked operations complete in order");
         let job = &mut self.jobs[index];
         job.error = job.error.or_else(|| result.as_ref().err().copied());
         if ticket != *job.tickets.end() {

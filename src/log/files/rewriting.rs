@@ -89,7 +89,7 @@ impl Files {
     ) {
         let first = messages.segments.first_from(0).unwrap_or(messages.next);
         let compactor = &mut self.compactor;
-        let file = compactor.copied_file().expect("its work was out");
+        let file = compactor.copied_file().expect("a compaction is in progress");
         let Some(index) = messages.segments.with_file(file) else {
             // The segment is gone. `false`: this is not a failure, so there is no backoff.
             return compactor.give_up(false, &mut self.leftovers);

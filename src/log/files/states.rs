@@ -276,7 +276,7 @@ impl StateLocations {
         if !self.by_name.contains_key(name) {
             self.set(name, None, file);
         }
-        let state = self.by_name.get_mut(name).expect("it is noted");
+        let state = self.by_name.get_mut(name).expect("the state is tracked at this point");
         state.oldest = state.oldest.min(oldest);
     }
 

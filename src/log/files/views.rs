@@ -178,7 +178,7 @@ impl<'a> LogViews<'a> {
             // `true`: count this as a cache hit.
             return look_up(self.messages, self.files, sequence, true);
         }
-        let view = self.views.open.get_mut(&id).expect("it has a next message");
+        let view = self.views.open.get_mut(&id).expect("the view is open");
         if view.copies.contains_key(&sequence) {
             return message_in(Some(&*view.copies[&sequence]));
         }
@@ -191,7 +191,7 @@ impl<'a> LogViews<'a> {
         let index = self.messages.segments.with_file(*number);
         let file = index.and_then(|index| self.messages.segments[index].file.as_ref());
         let number = *number;
-        let file = file.expect("a file with a run stays");
+        let file = file.expect("a file is not removed while a view has a run in it");
         if files.compactor.is_replacing(number) {
             return Lookup::Reading;
         }
@@ -215,7 +215,7 @@ impl<'a> LogViews<'a> {
 
     /// Advances the view past `sequence`.
     pub fn pass(&mut self, id: ViewId, sequence: Sequence) {
-        let view = self.views.open.get_mut(&id).expect("it has a next message");
+        let view = self.views.open.get_mut(&id).expect("the view is open");
         assert!(view.next <= sequence, "a view goes forward");
         view.next = sequence + 1;
         if let Some(copy) = view.copies.remove(&sequence) {
@@ -283,7 +283,7 @@ impl Views {
         for view in self.open.values_mut() {
             for (_, run) in view.runs.range_mut((file, 0)..=(file, Sequence::MAX)) {
                 let place = copied.place_of(run.offset);
-                run.offset = place.expect("it was removed after the copy was complete");
+                run.offset = place.expect("the compacted copy was complete before the message was removed, so it has the message");
             }
             if view.window.file == file {
                 view.window.bytes = Bytes::new();

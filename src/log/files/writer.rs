@@ -256,8 +256,8 @@ impl CommitWriter {
         let last_time = messages.last_time;
         self.is_batch_early &= next - self.durable_next <= EARLY_BATCH_SEQUENCES_MAX;
         let previous = messages.segments.previous_of(messages.segments.len() - 1);
-        let segment = messages.segments.back_mut().expect("one segment is open");
-        let file = segment.file.as_ref().expect("a segment of a log in files");
+        let segment = messages.segments.back_mut().expect("a log always has an open segment");
+        let file = segment.file.as_ref().expect("every segment of a file log has a file");
         let start = file.durable.max(HEAD_BYTES);
         assert!(
             kind == BatchKind::Unsynced || start == file.submitted,
@@ -274,7 +274,7 @@ impl CommitWriter {
         segment.content.seal();
         let mut pieces = segment.content.from(offset);
         let base = segment.base;
-        let file = segment.file.as_mut().expect("a segment of a log in files");
+        let file = segment.file.as_mut().expect("every segment of a file log has a file");
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
         assert_eq!(bytes, (end - offset) as usize, "a batch is whole in memory");
         let number = file.number;

@@ -192,7 +192,7 @@ impl Log {
     /// Reports the result of a file operation. Operations linked to a failed one must also be
     /// reported, as failed.
     pub fn completed(&mut self, ticket: Ticket, result: FileResult) {
-        let files = self.files.as_mut().expect("it has given the order");
+        let files = self.files.as_mut().expect("only a file log submits file operations");
         let messages = &mut self.messages;
         let views = &mut self.views;
         if files.completed(ticket, result, messages, views, self.changes)
@@ -302,7 +302,7 @@ impl Log {
             let name = MARK_STATE;
             self.write_state(&Record::PutState { name, value });
         }
-        let files = self.files.as_mut().expect("the log is in files");
+        let files = self.files.as_mut().expect("the log uses file storage");
         let removed = files.writer.begin(kind, self.changes, first);
         if cfg!(debug_assertions) {
             self.messages.check_invariants();
@@ -317,7 +317,7 @@ impl Log {
             // forever.
             self.open_segment(0);
         }
-        let files = self.files.as_mut().expect("the log is in files");
+        let files = self.files.as_mut().expect("the log uses file storage");
         files.write_batch(kind, &mut self.messages, first, &removed);
     }
 }

@@ -126,7 +126,7 @@ impl Log {
         }
         self.open_segment(record::message_bytes(message));
         if let Some(closed) = self.messages.push(message) {
-            let open = self.messages.segments.back().expect("one segment is open");
+            let open = self.messages.segments.back().expect("a log always has an open segment");
             self.cache_closed_piece(open.number(), Some(closed));
         }
         self.changes += 1;
@@ -288,7 +288,7 @@ impl Log {
     #[inline]
     pub fn replicator(&mut self) -> Replicator<'_> {
         Replicator {
-            own: self.replication.as_mut().expect("it is a replica"),
+            own: self.replication.as_mut().expect("the log is replicated"),
             messages: &self.messages,
         }
     }

@@ -15,7 +15,7 @@ impl Log {
     /// removed. The cost is per message, so the range must be short.
     pub fn remove_range(&mut self, first: Sequence, last: Sequence) -> Sequence {
         let index = self.messages.segments.index_of(first);
-        let index = index.expect("the message is there");
+        let index = index.expect("the message `first` exists");
         if first == last || self.needs_single_removals() || !self.can_remove_many(index) {
             self.remove(first, Removal::Plain);
             return first;

@@ -250,7 +250,7 @@ impl Log {
                 HoleContent::Messages => self.first_wanted(&hole, 0, losses).is_none(),
                 HoleContent::Unknown => false,
             };
-            let holes = &mut self.files.as_mut().expect("it has holes").holes;
+            let holes = &mut self.files.as_mut().expect("a log with holes uses file storage").holes;
             if is_due {
                 holes.open.push_back(hole)
             } else {
@@ -261,8 +261,8 @@ impl Log {
 
     /// Supplies the missing message from another replica. Returns whether it fits the hole.
     pub fn put_back(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
-        let holes = &mut self.files.as_mut().expect("it has a hole").holes;
-        let hole = holes.open.front().expect("it has wanted a message");
+        let holes = &mut self.files.as_mut().expect("a hole is being repaired").holes;
+        let hole = holes.open.front().expect("a missing message was requested for the first hole");
         let mut record = Vec::new();
         record::write_message(&mut record, message, sequence);
         let lost_bytes = usize::from(holes.follows_loss) * record::HEAD_BYTES;
@@ -289,7 +289,7 @@ impl Log {
         let end = self.pass_wanted(end);
         let report = self.files.as_mut().and_then(|files| files.report.as_mut());
         report
-            .expect("it has a hole")
+            .expect("a hole is being repaired")
             .remove_lost(&(sequence..=end - 1));
     }
 
@@ -298,14 +298,14 @@ impl Log {
         self.pass_wanted(end);
         self.files
             .as_mut()
-            .expect("it has a hole")
+            .expect("a hole is being repaired")
             .holes
             .follows_loss = true;
     }
 
     fn pass_wanted(&mut self, end: Sequence) -> Sequence {
-        let holes = &mut self.files.as_mut().expect("it has a hole").holes;
-        let hole = holes.open.front().expect("it has wanted a message");
+        let holes = &mut self.files.as_mut().expect("a hole is being repaired").holes;
+        let hole = holes.open.front().expect("a missing message was requested for the first hole");
         holes.next = end.min(hole.sequences.end);
         holes.next
     }
@@ -313,8 +313,8 @@ impl Log {
     /// Schedules the patches of the first hole, once all its sequences are resolved. Returns
     /// `false` if it must wait.
     fn schedule_patches(&mut self, losses: &Losses) -> bool {
-        let files = self.files.as_ref().expect("it has a hole");
-        let hole = files.holes.open.front().expect("it is being repaired");
+        let files = self.files.as_ref().expect("a hole is being repaired");
+        let hole = files.holes.open.front().expect("the repair queue is not empty");
         let records = &files.holes.refills;
         let messages = records.iter().filter(|it| **it != Refill::Lost).count() as u64;
         let filler = match hole.content {
@@ -341,7 +341,7 @@ impl Log {
         }
         let file = hole.file;
         let has_new_messages = !hole.is_indexed() && !records.is_empty();
-        let files = self.files.as_mut().expect("it has a hole");
+        let files = self.files.as_mut().expect("a hole is being repaired");
         let Some(patches) = patches else {
             let mut hole = files.holes.advance();
             if is_worth {
@@ -372,7 +372,7 @@ impl Log {
 
     /// Completes the first hole, once its patches are durable.
     fn finish_hole(&mut self) {
-        let files: &mut Files = self.files.as_mut().expect("it has a hole");
+        let files: &mut Files = self.files.as_mut().expect("a hole is being repaired");
         let hole = files.holes.advance();
         if hole.is_indexed() {
             files.forget_damaged(&hole, &mut self.messages.segments);
@@ -381,7 +381,7 @@ impl Log {
         if files.holes.needs_reopening {
             return;
         }
-        let report = files.report.as_mut().expect("it has had a hole");
+        let report = files.report.as_mut().expect("a log with a hole has a damage report");
         if !hole.sequences.is_empty() {
             report.remove_lost(&(hole.sequences.start..=hole.sequences.end - 1));
         }

@@ -79,7 +79,7 @@ impl Log {
 
     /// Forces a batch that records the applied entries, even if they changed nothing.
     pub fn store_applied(&mut self) {
-        let own = self.replication.as_ref().expect("it is a replica");
+        let own = self.replication.as_ref().expect("the log is replicated");
         self.changes += u64::from(own.has_unsubmitted());
         self.flush();
     }
@@ -93,7 +93,7 @@ impl Log {
     pub fn set_scrubbed_at(&mut self, seconds: u64) {
         self.replication
             .as_mut()
-            .expect("it is a replica")
+            .expect("the log is replicated")
             .scrubbed_at = seconds;
         self.changes += 1;
     }
@@ -116,14 +116,14 @@ impl Log {
     /// Records a message that a leader is about to append. Rolling it back needs no undo data.
     #[inline(never)]
     pub(super) fn record_message(&mut self, sequence: Sequence, message: &NewMessage<'_>) {
-        let own = self.replication.as_mut().expect("it is a replica");
+        let own = self.replication.as_mut().expect("the log is replicated");
         own.record(&Change::Append(sequence, *message), None);
     }
 
     #[inline(never)]
     fn record_now(&mut self, change: &Change<'_>) {
         let undo = self.files.is_none().then(|| self.undo_of(change));
-        let own = self.replication.as_mut().expect("it is a replica");
+        let own = self.replication.as_mut().expect("the log is replicated");
         own.record(change, undo.flatten());
     }
 }

@@ -34,7 +34,7 @@ impl Log {
             let Some(index) = index.filter(|index| segments[*index].alive() == 0) else {
                 // The file is no longer empty or no longer exists: it was still the open segment
                 // and has received new messages, or a failed batch replaced it.
-                let files = self.files.as_mut().expect("the log is in files");
+                let files = self.files.as_mut().expect("the log uses file storage");
                 files.emptied.forget(number);
                 continue;
             };

@@ -53,8 +53,8 @@ impl Rollback {
     /// Starts rolling back a memory log that leads. `old` is unusable for anything else afterwards.
     pub fn new(old: &mut Log, seed: u64) -> Rollback {
         assert!(old.files.is_none(), "files are opened again");
-        let mut own = old.replication.take().expect("it is a replica");
-        let lead = own.lead.take().expect("it leads");
+        let mut own = old.replication.take().expect("the log is replicated");
+        let lead = own.lead.take().expect("the log is the leader");
         let mut states = own.states.into_all();
         let mut removed = BTreeMap::new();
         for (_, undo) in lead.undo.into_iter().rev() {

@@ -51,7 +51,7 @@ impl Messages {
         self.segments[index].make_cold();
         self.subjects.drop_lists(subjects.iter().map(|(id, _)| *id));
         for &(id, own) in subjects {
-            let first = self.subjects.state(id).expect("it has messages").first;
+            let first = self.subjects.state(id).expect("the subject has messages").first;
             self.cold.add(id, own, first);
         }
         self.meter.count(subjects.len() * price::NODE);
@@ -62,7 +62,7 @@ impl Messages {
     #[inline]
     pub fn first_of(&self, id: SubjectId) -> Option<Sequence> {
         match self.cold.get(id) {
-            None => Some(self.subjects.state(id).expect("it has messages").first),
+            None => Some(self.subjects.state(id).expect("the subject has messages").first),
             Some(subject) => self.search_first(subject).ok(),
         }
     }
@@ -155,9 +155,9 @@ impl Messages {
         id: SubjectId,
         gone: SubjectState,
     ) {
-        let mut state = self.subjects.state(id).expect("it had them");
+        let mut state = self.subjects.state(id).expect("the subject had the removed messages");
         state.count -= gone.count;
-        let subject = self.cold.get(id).expect("it has cold messages");
+        let subject = self.cold.get(id).expect("the subject has cold messages");
         let mut first = match subject.first.get() {
             Search::Found(first) if first == gone.first => Search::At(gone.last + 1),
             other => other,
@@ -170,7 +170,7 @@ impl Messages {
                 let found = (left > 0).then(|| self.before_last(subject));
                 last_cold = found.and_then(|it| it.expect("the message was indexed"));
             }
-            let subject = self.cold.get_mut(id).expect("it has cold messages");
+            let subject = self.cold.get_mut(id).expect("the subject has cold messages");
             subject.count = left;
             match last_cold {
                 Some(last) if last == subject.last => {}
@@ -271,7 +271,7 @@ impl Messages {
     fn add_damaged(&mut self, sequence: Sequence) -> SubjectId {
         let id = self
             .subjects
-            .number(Subject::new(DAMAGED_SUBJECT).expect("a subject"));
+            .number(Subject::new(DAMAGED_SUBJECT).expect("the placeholder is a valid subject"));
         let one = SubjectState::of_one(sequence);
         let state = self.subjects.state(id).map_or(one, |known| SubjectState {
             count: known.count + 1,
@@ -283,7 +283,7 @@ impl Messages {
         self.cold.has_guessed = true;
         self.cold
             .get(id)
-            .expect("it was added")
+            .expect("the subject was just made cold")
             .first
             .set(Search::At(state.first));
         id

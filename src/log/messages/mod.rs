@@ -209,7 +209,7 @@ impl Messages {
     /// Appends a message to the open segment. Returns the chunk that this closed, if any.
     #[inline]
     pub(crate) fn push(&mut self, message: &NewMessage<'_>) -> Option<Range<u32>> {
-        let segment = self.segments.back_mut().expect("one segment is open");
+        let segment = self.segments.back_mut().expect("a log always has an open segment");
         let id = match segment.newest_subject() {
             Some(known) => self.subjects.number_near(known, message.subject),
             None => self.subjects.number(message.subject),

@@ -84,7 +84,7 @@ impl Messages {
         {
             self.await_entry(segment, next)?;
         }
-        let subject = self.cold.get(entry.subject()).expect("it is cold");
+        let subject = self.cold.get(entry.subject()).expect("every subject of a cold segment is tracked as cold");
         if subject.last == sequence && subject.count > 1 {
             self.before_last(subject)?;
         }

@@ -89,7 +89,7 @@ impl Disk {
 
     /// Executes the next operation of a random chain.
     pub fn work(&mut self) -> Option<(Ticket, FileResult)> {
-        let count = u32::try_from(self.chains.len()).expect("few chains");
+        let count = u32::try_from(self.chains.len()).expect("the number of chains fits in a u32");
         if count == 0 {
             return None;
         }
@@ -124,7 +124,7 @@ impl Disk {
                 let content = pieces.concat();
                 let written = self
                     .rng
-                    .below(u32::try_from(content.len()).expect("small") + 1);
+                    .below(u32::try_from(content.len()).expect("the length fits in a u32") + 1);
                 file.write(*offset as usize, &content[..written as usize]);
             }
             // The kernel forgets which pages it failed to write.
@@ -250,13 +250,13 @@ impl Disk {
     /// Empties or truncates a random index file, flips a bit in it, or replaces its content with
     /// another's.
     pub fn spoil_index(&mut self) {
-        let mut below = |end: usize| self.rng.below(u32::try_from(end).expect("few")) as usize;
+        let mut below = |end: usize| self.rng.below(u32::try_from(end).expect("the count fits in a u32")) as usize;
         if self.indexes.is_empty() {
             return;
         }
         let count = self.indexes.len();
         let other = self.indexes.values().nth(below(count)).cloned();
-        let file = self.indexes.values_mut().nth(below(count)).expect("a file");
+        let file = self.indexes.values_mut().nth(below(count)).expect("the index is below the number of index files");
         let at = below(file.len().max(1));
         match below(4) {
             0 => file.clear(),
@@ -411,11 +411,11 @@ impl Disk {
         if files.is_empty() {
             return false;
         }
-        let index = self.rng.below(u32::try_from(files.len()).expect("few")) as usize;
+        let index = self.rng.below(u32::try_from(files.len()).expect("the count fits in a u32")) as usize;
         let Some(file) = self.files.get_mut(&files[index]) else {
             return false;
         };
-        let length = u32::try_from(file.content.len()).expect("small");
+        let length = u32::try_from(file.content.len()).expect("the length fits in a u32");
         if length == 0 {
             return false;
         }
@@ -430,10 +430,10 @@ impl Disk {
         let is_used = |file: &SimFile| file.used() > 0;
         let used = self.files.iter().filter(|(_, file)| is_used(file));
         let used: Vec<FileNumber> = used.map(|(number, _)| *number).collect();
-        let count = u32::try_from(used.len()).expect("few");
+        let count = u32::try_from(used.len()).expect("the count fits in a u32");
         let number = *used.get(self.rng.below(count.max(1)) as usize)?;
         let file = self.files.get_mut(&number)?;
-        let length = u32::try_from(file.used()).expect("small");
+        let length = u32::try_from(file.used()).expect("the length fits in a u32");
         let at = self.rng.below(length) as usize;
         file.content[at] ^= 1 << self.rng.below(8);
         file.durable.clone_from(&file.content);
@@ -450,12 +450,12 @@ impl Disk {
             return;
         }
         let [from, to] = [(); 2].map(|()| {
-            let count = u32::try_from(used.len()).expect("few");
+            let count = u32::try_from(used.len()).expect("the count fits in a u32");
             used.swap_remove(self.rng.below(count) as usize)
         });
         let end = self.files[&from].used().min(self.files[&to].used());
         let mut block = self.files[&from].content[..end.min(2 * SECTOR)].to_vec();
-        let file = self.files.get_mut(&to).expect("it is there");
+        let file = self.files.get_mut(&to).expect("the file exists");
         if fit {
             block[SALT..SALT + 4].copy_from_slice(&file.content[SALT..SALT + 4]);
             seal_all(&mut block);
@@ -476,7 +476,7 @@ impl Disk {
         let Some((number, place)) = places.get(record % places.len().max(1)).cloned() else {
             return;
         };
-        let file = self.files.get_mut(&number).expect("it is there");
+        let file = self.files.get_mut(&number).expect("the file exists");
         let from = place.start + at % place.len();
         for (old, new) in file.content[from..place.end].iter_mut().zip(bytes) {
             *old = *new;
@@ -517,9 +517,9 @@ fn records(segment: &[u8]) -> Vec<Range<usize>> {
 
 /// Recomputes the checksums of a segment's records with its salt.
 fn seal_all(segment: &mut [u8]) {
-    let salt = number_at(segment, SALT).expect("a head");
+    let salt = number_at(segment, SALT).expect("the segment has a header");
     for place in records(segment) {
-        let [offset, length] = [place.start, place.len()].map(|n| u32::try_from(n).expect("small"));
+        let [offset, length] = [place.start, place.len()].map(|n| u32::try_from(n).expect("the length fits in a u32"));
         let start = salt ^ offset.wrapping_mul(0x9e37_79b1) ^ length.rotate_left(16);
         let record = &mut segment[place];
         let checksum = crc32c::crc32c_append(start, &record[8..]);

@@ -47,7 +47,7 @@ impl Message {
 
     pub fn as_new(&self) -> NewMessage<'_> {
         NewMessage {
-            subject: Subject::new(&self.subject).expect("a subject"),
+            subject: Subject::new(&self.subject).expect("the generated subject is valid"),
             headers: &self.headers,
             payload: &self.payload,
             time: self.time,
@@ -107,7 +107,7 @@ impl Model {
     pub fn compare(&self, log: &Log, rng: &mut Rng) {
         assert_eq!(log.state(), self.state(log.storage()));
         // Pick a sequence near a message, because almost all sequences may have been skipped.
-        let place = rng.below(u32::try_from(self.messages.len() + 1).expect("few"));
+        let place = rng.below(u32::try_from(self.messages.len() + 1).expect("the count fits in a u32"));
         let near = self.messages.get(place as usize);
         let near = near.map_or(self.last, |message| message.sequence);
         let from = (near + 2).saturating_sub(random_up_to(rng, 8));
@@ -139,7 +139,7 @@ impl Model {
             state.last = last;
         }
         for (subject, state) in subjects {
-            let (id, found) = log.subject(subject).expect("it has messages");
+            let (id, found) = log.subject(subject).expect("the log has the model's subject");
             let first = log.first_of(id).expect("all entries are in memory");
             assert!(found.first <= first);
             assert_eq!(SubjectState { first, ..found }, state);

@@ -39,12 +39,12 @@ pub(crate) fn change(
         }
         kind if kind <= removals && removals > 0 && !model.messages.is_empty() => {
             let oldest = rng.below(2) == 0;
-            let index = rng.below(u32::try_from(model.messages.len()).expect("few"));
+            let index = rng.below(u32::try_from(model.messages.len()).expect("the count fits in a u32"));
             let message = model
                 .messages
                 .remove(if oldest { 0 } else { index as usize });
             let removed = log.remove(message.sequence, how);
-            let removed = removed.expect("it is there");
+            let removed = removed.expect("the log has the model's message");
             let mut name = Vec::new();
             log.subject_name(removed.subject, &mut name);
             assert_eq!(
@@ -74,7 +74,7 @@ pub(crate) fn change(
 
 /// Drops the log's oldest segment, and removes its messages from the model.
 pub(crate) fn drop_leading(log: &mut Log, model: &mut Model) {
-    let leading = log.leading_segment().expect("there is one");
+    let leading = log.leading_segment().expect("the log has a closed segment with messages");
     let messages = &mut model.messages;
     let count = messages.partition_point(|message| message.sequence <= leading.last);
     let gone: Vec<_> = messages.drain(..count).collect();

@@ -134,7 +134,7 @@ impl Run {
     pub fn store_any(&mut self) {
         let message = Message::random(&mut self.rng, self.model.last_time, 10);
         self.store(message);
-        let message = self.model.messages.last().expect("it is stored");
+        let message = self.model.messages.last().expect("the message was just stored");
         let stored = self.stored.entry(message.sequence).or_default();
         stored.push(message.clone());
     }

@@ -193,7 +193,7 @@ impl Export {
         }
         if parts.len() > 1 {
             for (place, reader) in client.readers.iter_mut().enumerate() {
-                let owner = u32::try_from(self.readers.len()).expect("they are in memory");
+                let owner = u32::try_from(self.readers.len()).expect("the number of readers fits in a u32");
                 self.patterns.insert(&reader.pattern, owner);
                 self.readers.push((self.clients.len(), place));
                 reader.next = 1;
@@ -356,7 +356,7 @@ impl Export {
         let [subject, headers, payload] = parts;
         (self.stream.last, self.stream.last_time) = (self.stream.last + 1, self.now);
         let message = NewMessage {
-            subject: Subject::new(subject).expect("a prefix, a domain and a hash"),
+            subject: Subject::new(subject).expect("a prefix, a domain and a hash form a valid subject"),
             headers,
             payload,
             time: self.now,
@@ -366,7 +366,7 @@ impl Export {
 
     /// `pending` is in ascending order, and all of its sequences are below `next`.
     fn add_consumer(&mut self, config: &Value, next: Sequence, pending: &[Sequence]) {
-        let name = config["durable_name"].as_str().expect("it has one");
+        let name = config["durable_name"].as_str().expect("`consumer_config` sets a durable name");
         let mut file = config.clone();
         file["Created"] = json!(Time::since_epoch(self.now));
         let consumer = match meta::read_consumer(name, &json::write(&file), &self.stream.config) {

@@ -173,7 +173,7 @@ impl Import {
         }
         self.made.drain(..).try_for_each(|made| {
             let message = NewMessage {
-                subject: Subject::new(&made.subject).expect("a prefix and a subject"),
+                subject: Subject::new(&made.subject).expect("a prefix and a valid subject form a valid subject"),
                 headers: &made.headers,
                 payload: &made.payload,
                 time: made.time,
@@ -320,7 +320,7 @@ impl Import {
         for client in self.clients.values_mut() {
             let record = &client.record;
             for (pattern, qos) in record.subs.iter().filter(|(_, qos)| **qos > 0) {
-                let place = u32::try_from(self.readers.len()).expect("memory holds fewer");
+                let place = u32::try_from(self.readers.len()).expect("the number of readers fits in a u32");
                 let own = topic::patterns(pattern.as_bytes()).map(|part| {
                     self.patterns.insert(part, place);
                     let config = record.cons.get(&theirs::consumer_key(pattern, part))?;

@@ -173,7 +173,7 @@ impl<'a> Split<'a> {
                 ))?,
             }
         }
-        let part = Part::named(&entry.name).expect("`split` has named it");
+        let part = Part::named(&entry.name).expect("`split_entries` names each entry after an MQTT stream");
         let logs = session_stores.iter().map(|(_, it)| (it.log(), it.stream()));
         let export = Export::new(
             part,

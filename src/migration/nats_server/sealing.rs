@@ -108,7 +108,7 @@ impl Seed {
                 AesGcm::<Aes256, U16>::new(key).encrypt(&short(nonce).into(), plain)
             }
         };
-        let sealed = sealed.expect("the ciphers take 64 GiB");
+        let sealed = sealed.expect("the plaintext is below the cipher's limit of 64 GiB");
         [&nonce[..nonce_bytes(self.cipher)], &sealed].concat()
     }
 

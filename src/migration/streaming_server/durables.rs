@@ -127,7 +127,7 @@ impl Durables {
         let mut consumers = BTreeMap::new();
         for (own, pending) in self.0.values().rev() {
             let identity = own.identity();
-            let name = identity.consumer_name().expect("it is durable");
+            let name = identity.consumer_name().expect("only durable subscriptions are kept");
             let consumer = match consumers.entry(name) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {

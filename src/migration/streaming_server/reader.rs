@@ -173,7 +173,7 @@ impl Reader for ChannelReader<'_> {
         let durables = self.read_durables(findings)?;
         let mut left = self.count(findings)?;
         let subject = Subject::new(self.stream.config.subjects[0].as_bytes());
-        let subject = subject.expect("the configuration is checked");
+        let subject = subject.expect("`open` has validated the stream's subject");
         let mut moved = Tally::default();
         let mut removed = 0_u64;
         let mut times = None;

@@ -115,7 +115,7 @@ async fn receive_loop(context: Rc<MonitorContext>) {
     let source = &context.history.source;
     while let Some(event) = poll_fn(|cx| {
         let mut source = source.borrow_mut();
-        source.as_mut().expect("it is set").events.poll_recv(cx)
+        source.as_mut().expect("the source is set before this task starts").events.poll_recv(cx)
     })
     .await
     {

@@ -139,7 +139,7 @@ impl Partition {
     }
 
     fn remove_oldest(&mut self) {
-        let (_, stream) = self.oldest.first().expect("there are events").clone();
+        let (_, stream) = self.oldest.first().expect("a partition that exceeds a size limit has events").clone();
         self.edit(&stream, |events| vec![events.remove(0)]);
     }
 
@@ -230,7 +230,7 @@ impl EventTable {
             let partitions = self.accounts.values_mut().flat_map(BTreeMap::values_mut);
             let largest = partitions
                 .max_by_key(|it| it.bytes)
-                .expect("there are events");
+                .expect("a partition that exceeds a size limit has events");
             self.bytes -= largest.bytes;
             largest.remove_oldest();
             self.bytes += largest.bytes;

@@ -112,7 +112,7 @@ impl Agents {
         let agent = self
             .by_id
             .get_mut(&frame.agent)
-            .expect("its channel is open");
+            .expect("the frame's agent has an open channel");
         if !agent.channel.receive(frame) || agent.channel.unread_bytes() > UNREAD_BYTES_MAX {
             return None;
         }
@@ -140,7 +140,7 @@ impl Agents {
         let agent = self
             .by_id
             .get_mut(&id)
-            .expect("an address ends with its agent");
+            .expect("no session keeps the address of a removed agent");
         match &mut agent.answer {
             Some(last) if (last.0, last.1) == (handle, reason) => last.2 += 1,
             _ => {
@@ -161,7 +161,7 @@ impl Agents {
         let agent = self
             .by_id
             .get_mut(&id)
-            .expect("an address ends with its agent");
+            .expect("no session keeps the address of a removed agent");
         agent.end_answer();
         agent.channel.push(news);
         self.with_output.insert(id);

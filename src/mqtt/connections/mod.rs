@@ -169,7 +169,7 @@ impl Connections {
                     .for_each(|it| core.sessions.note_stamp(key, it));
             }
             None => {
-                core.sessions[key].stamp = stamp.expect("it is another connection");
+                core.sessions[key].stamp = stamp.expect("a new session has a new connection, and so a stamp");
                 core.sessions[key].apply(&held);
                 core.sessions.save(key, &mut io.log);
             }
@@ -205,7 +205,7 @@ impl Connections {
             handle,
             store_id: core.partition.id,
             has_session,
-            scans: u32::try_from(scans).expect("they have a limit"),
+            scans: u32::try_from(scans).expect("the number of scans is limited"),
             subscriptions: &subscriptions,
             can_queue: Added(true),
             grant,
@@ -271,7 +271,7 @@ fn attach(core: &mut Core, key: Key, address: (u64, u64)) {
     core.sessions.connect(key, address);
     let session = &mut core.sessions[key];
     let agent = core.agents.by_id.get_mut(&address.0);
-    agent.expect("it has sent the claim").sessions.insert(key);
+    agent.expect("the agent that sent the claim has an open channel").sessions.insert(key);
     if let Some(outgoing) = &mut session.outgoing {
         outgoing.unsent = outgoing.in_flight.len();
         outgoing.is_reminding = false;

@@ -39,7 +39,7 @@ pub(super) struct Takeover {
 
 impl Takeover {
     pub(super) fn claim(&self) -> Claim<'_> {
-        Claim::read(&mut &self.claim[..]).expect("it was written here")
+        Claim::read(&mut &self.claim[..]).expect("the claim was serialized by `defer`")
     }
 }
 

@@ -88,7 +88,7 @@ impl Dispatcher {
         let durable = core.sessions[shared]
             .durable
             .as_ref()
-            .expect("it is persistent");
+            .expect("a shared subscription is persistent");
         let Some(sequence) = durable
             .returned
             .front()
@@ -102,7 +102,7 @@ impl Dispatcher {
             let members = &mut core.sessions[shared]
                 .durable
                 .as_mut()
-                .expect("it was")
+                .expect("a shared subscription is persistent")
                 .partners;
             let member = members[0];
             members.rotate_left(1);

@@ -285,7 +285,7 @@ fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
     let has_window = core.sessions[key].has_window();
     let Moment { now, wall } = io.time;
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();
-    let scan = outgoing.scans.front_mut().expect("the caller has looked");
+    let scan = outgoing.scans.front_mut().expect("the caller has checked that a scan exists");
     let Some((listed, subject)) = scan.found.last().copied() else {
         match scan.search(&io.log) {
             Rest::More => {}
@@ -330,7 +330,7 @@ fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
     let delivery = message.delivery(std::iter::once(subscribed), &mut ids);
     let delivery = Delivery {
         is_retained: true,
-        ..delivery.expect("it has a subscription")
+        ..delivery.expect("a delivery for one subscription always exists")
     };
     let sent = Sent {
         sequence,

@@ -81,7 +81,7 @@ pub(crate) fn announce_queue(
     wants_answer: bool,
     io: &Io<'_>,
 ) {
-    let (group, pattern) = core.sessions[shared].as_group().expect("it is shared");
+    let (group, pattern) = core.sessions[shared].as_group().expect("`group_key` is a shared subscription");
     let message = packed(&PeerMessage::Queue {
         group,
         pattern,

@@ -171,7 +171,7 @@ impl Messages {
         for key in patterns.matching(subject, &io.log.meter) {
             io.log.meter.count(price::NODE);
             let durable = sessions[key].durable.as_mut();
-            let durable = durable.expect("only such sessions have patterns");
+            let durable = durable.expect("only durable sessions have patterns");
             if let Ok(place) = durable.queue.binary_search(&sequence) {
                 let moved = place.min(durable.queue.len() - place) * size_of::<Sequence>();
                 io.log.meter.count(moved / price::COPIED);

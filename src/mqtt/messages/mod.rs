@@ -88,7 +88,7 @@ impl Messages {
         io: &mut Io<'_>,
     ) -> Sequence {
         let message = NewMessage {
-            subject: Subject::new(name).expect("a prefix and a subject"),
+            subject: Subject::new(name).expect("a prefix followed by a valid subject is a valid subject"),
             headers: content.headers,
             payload: content.payload,
             time: io.time.wall.max(io.log.last_time()),
@@ -110,14 +110,14 @@ impl Messages {
             .needed
             .entry(sequence)
             .or_insert(MessageRefs { users: 0, bytes: 0 });
-        needed.users += u32::try_from(takers.len()).expect("sessions have such numbers");
-        needed.bytes = u32::try_from(bytes).expect("a message is shorter");
+        needed.users += u32::try_from(takers.len()).expect("the number of sessions fits in a u32");
+        needed.bytes = u32::try_from(bytes).expect("a message's size fits in a u32");
         self.queued += takers.len() as u64;
         for key in takers {
             let durable = sessions[*key]
                 .durable
                 .as_mut()
-                .expect("only such sessions have patterns");
+                .expect("only durable sessions have patterns");
             debug_assert!(durable.queue.back().is_none_or(|last| *last <= sequence));
             durable.queue.push_back(sequence);
             durable.queue_bytes += bytes;
@@ -148,7 +148,7 @@ impl Messages {
         let needed = self
             .needed
             .get_mut(&sequence)
-            .expect("each user is counted");
+            .expect("a referenced message has a reference count");
         debug_assert!(needed.users > 0, "a message goes with its last user");
         needed.users -= 1;
         if needed.users == 0 {
@@ -164,7 +164,7 @@ impl Messages {
             self.release(sent.sequence);
         } else if sent.pins_message() {
             let count = self.pinned.get_mut(&sent.sequence);
-            let count = count.expect("each delivery is counted");
+            let count = count.expect("a pinned message has a pin count");
             *count -= 1;
             if *count == 0 {
                 self.pinned.remove(&sent.sequence);

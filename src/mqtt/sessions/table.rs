@@ -88,7 +88,7 @@ impl SessionTable {
     }
 
     pub(crate) fn remove(&mut self, key: Key, log: &mut ServiceLog<'_>) -> Session {
-        let session = self.slab.remove(key).expect("a session ends once");
+        let session = self.slab.remove(key).expect("a session is removed only once");
         self.by_id.remove(self.hasher.hash_bytes(&session.id), key);
         if let Some(durable) = &session.durable {
             self.by_number.remove(&durable.number);
@@ -206,7 +206,7 @@ impl SessionTable {
     pub(crate) fn is_lasting(&self, key: Key) -> bool {
         let durable = self[key].durable.as_ref();
         !durable
-            .expect("only such sessions have patterns")
+            .expect("only durable sessions have patterns")
             .is_transient
     }
 

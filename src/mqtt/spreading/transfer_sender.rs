@@ -104,7 +104,7 @@ impl Spreading {
     /// Runs one slice (a bounded amount of work) of the transfer. With `is_retry`, sends each new
     /// store a frame even without data.
     pub(super) fn send_some(&mut self, core: &mut Core, is_repeat: bool, io: &mut Io<'_>) -> Rest {
-        let mut transfer = self.transfer.take().expect("the caller has looked");
+        let mut transfer = self.transfer.take().expect("the caller checked that a transfer is in progress");
         let is_silent = |it: &Receiver| io.time.now.since(it.heard_at) > SILENCE_MAX;
         if is_repeat && (transfer.has_failed || transfer.receivers.iter().any(is_silent)) {
             self.begin_transfer(core, io);

@@ -16,7 +16,7 @@ use trunkline_log::{Filter, Found, Sequence};
 impl SessionStore {
     /// Runs one slice (a bounded amount) of recovery.
     pub(super) fn load_some(&mut self, io: &mut Io<'_>) -> Rest {
-        let (mut states, mut next) = self.loading.take().expect("it loads");
+        let (mut states, mut next) = self.loading.take().expect("recovery is in progress");
         let slice = io.log.slice();
         while !io.log.meter.has_reached(slice)
             && let Some(name) = states.pop()
@@ -64,7 +64,7 @@ impl SessionStore {
                         queued until now";
             return self.core.output.warn(text.to_owned());
         };
-        let durable = session.durable.as_ref().expect("it was read");
+        let durable = session.durable.as_ref().expect("a session read from the log is durable");
         let sent = session
             .in_flight()
             .filter(|it| it.needs_message())

@@ -204,7 +204,7 @@ impl Channel {
         let start = self.output.len();
         self.output.extend_from_slice(&[0; 4]);
         record.write(&mut self.output);
-        let length = u32::try_from(self.output.len() - start - 4).expect("a message is shorter");
+        let length = u32::try_from(self.output.len() - start - 4).expect("a record is shorter than 4 GiB");
         self.output[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
@@ -212,7 +212,7 @@ impl Channel {
     /// `record`.
     pub fn amend(&mut self, end: u64, record: &[u8]) {
         let end = end.checked_sub(self.sent).and_then(|it| it.try_into().ok());
-        let end: usize = end.expect("the record is not sent");
+        let end: usize = end.expect("the record has not been sent yet");
         self.output[end - record.len()..end].copy_from_slice(record);
     }
 

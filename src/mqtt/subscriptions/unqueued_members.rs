@@ -55,7 +55,7 @@ impl UnqueuedMembers {
     }
 
     fn leave_group(&mut self, key: Key, id: &[u8]) {
-        let keys = self.by_group.get_mut(id).expect("a guest is in both maps");
+        let keys = self.by_group.get_mut(id).expect("an unqueued member is in both maps");
         keys.remove(&key);
         if keys.is_empty() {
             self.by_group.remove(id);

@@ -304,7 +304,7 @@ impl Directory {
         token: &Presented<'_>,
         claim: &Claim<'_>,
     ) -> Result<Identity, Refusal> {
-        let oidc = self.oidc.as_ref().expect("it has found the token");
+        let oidc = self.oidc.as_ref().expect("an OIDC token is found only if OIDC is configured");
         let identity = oidc.identity(token, claim)?;
         let name: Arc<str> = identity.verified_name().into();
         let configured = [Name::User(Arc::clone(&name)), Name::Nkey(name)];

@@ -141,7 +141,7 @@ impl Interest {
         if layer.is_links() && !queue.is_empty() {
             return self.apply_peer_link_update(peer, wants);
         }
-        let pattern = Pattern::new(wants.pattern).expect("shards announce what they have checked");
+        let pattern = Pattern::new(wants.pattern).expect("other shards announce only valid patterns");
         let key = self.patterns.key(layer, pattern);
         if layer.is_links()
             && let Some(prefixed) = Prefixed::new(pattern)
@@ -337,7 +337,7 @@ impl Interest {
     ) {
         let accounts = Arc::clone(&self.own.accounts);
         for (import, layer, theirs) in imported_of(&accounts, wish, &mut self.budget) {
-            let pattern = Pattern::new(&theirs).expect("it was checked when it was made");
+            let pattern = Pattern::new(&theirs).expect("`overlapping_imports` yields only valid patterns");
             let import_subscription = self.add(self.patterns.key(layer, pattern), wish, announce);
             let import = Arc::clone(import);
             self.own
@@ -379,7 +379,7 @@ impl Interest {
         }
         let accounts = Arc::clone(&self.own.accounts);
         for (_, layer, theirs) in imported_of(&accounts, wish, &mut self.budget) {
-            let pattern = Pattern::new(&theirs).expect("it was checked when it was made");
+            let pattern = Pattern::new(&theirs).expect("`overlapping_imports` yields only valid patterns");
             self.check_one(self.patterns.key(layer, pattern), wish.queue)?;
         }
         Ok(())

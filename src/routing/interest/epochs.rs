@@ -48,7 +48,7 @@ struct Counters<const N: usize>(Box<[u64; N]>);
 impl<const N: usize> Counters<N> {
     fn new(start: u64) -> Counters<N> {
         let counters: Box<[u64]> = vec![start; N].into();
-        Counters(counters.try_into().expect("there are N"))
+        Counters(counters.try_into().expect("the vector has exactly N elements"))
     }
 
     #[inline]

@@ -170,7 +170,7 @@ impl Answer {
         recipients: Recipients,
         scratch: &mut Vec<u8>,
     ) -> Answer {
-        let subject_len = u16::try_from(subject.len()).expect("a Subject has its limit");
+        let subject_len = u16::try_from(subject.len()).expect("a subject's length fits in a u16");
         scratch.clear();
         client::write_head(subject, sid, scratch);
         Answer {
@@ -193,7 +193,7 @@ impl Answer {
         head.reserve_exact(client::head_len(subject, sid));
         client::write_head(subject, sid, &mut head);
         self.head = Head::Heap(head.into_boxed_slice());
-        self.subject_len = u16::try_from(subject.len()).expect("a Subject has its limit");
+        self.subject_len = u16::try_from(subject.len()).expect("a subject's length fits in a u16");
         self.recipients = recipients;
         self.kind = AnswerKind::Particular;
     }

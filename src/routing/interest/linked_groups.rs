@@ -28,7 +28,7 @@ impl Interest {
     #[inline(never)]
     pub(super) fn apply_peer_link_update(&mut self, shard: ShardId, wants: &InterestUpdate<'_>) {
         let parts = wants.queue.split_last_chunk();
-        let (queue, slot) = parts.expect("the slot follows the name");
+        let (queue, slot) = parts.expect("a link's group name ends in the link's slot");
         let slot = Slot(u32::from_le_bytes(*slot));
         let group = (wants.layer, wants.pattern, queue);
         self.set_linked_elsewhere(group, LinkLocation { shard, slot }, wants.weight);
@@ -81,7 +81,7 @@ impl Interest {
         link: LinkLocation,
         weight: u32,
     ) {
-        let pattern = Pattern::new(pattern).expect("shards announce what they have checked");
+        let pattern = Pattern::new(pattern).expect("other shards announce only valid patterns");
         let key = self.patterns.key(layer, pattern);
         let pattern = match self.patterns.find(key) {
             Some(id) => id,

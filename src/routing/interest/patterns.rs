@@ -76,7 +76,7 @@ impl PatternEntry {
     }
 
     fn as_pattern(&self) -> Pattern<'_> {
-        Pattern::new(self.text()).expect("patterns are checked when they come in")
+        Pattern::new(self.text()).expect("patterns are validated before they are stored")
     }
 }
 

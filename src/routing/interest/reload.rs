@@ -68,7 +68,7 @@ impl Interest {
         let wish = NewSubscription {
             account,
             slot,
-            pattern: Pattern::new(&pattern).expect("patterns are checked when they come in"),
+            pattern: Pattern::new(&pattern).expect("patterns are validated before they are stored"),
             queue: &queue,
             sid: sid.as_slice(),
         };

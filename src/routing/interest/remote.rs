@@ -273,7 +273,7 @@ impl LinkInterest {
         wish: &OwnedSubscription,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
-        let pattern = Pattern::new(&wish.pattern).expect("the old shard had it");
+        let pattern = Pattern::new(&wish.pattern).expect("the link's previous shard validated the pattern");
         let key = interest.patterns.key(wish.layer, pattern);
         self.set_checked(interest, key, &wish.queue, wish.weight, announce);
     }

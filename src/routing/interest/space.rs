@@ -252,7 +252,7 @@ impl Scope {
 
     pub(super) fn from_bits(bits: u64) -> Scope {
         let number = bits & ((1 << SCOPE_BITS) - 1);
-        Scope(u32::try_from(number).expect("it was cut to size"))
+        Scope(u32::try_from(number).expect("the value was masked to SCOPE_BITS"))
     }
 
     /// A per-scope value to mix into the upper half of a hash. 0 for the only scope that most

@@ -184,6 +184,6 @@ impl IndexMut<ShardId> for Peers {
             self.connect(shard);
         }
         let peer = self.connected[shard.index()].get_mut();
-        peer.expect("it is connected")
+        peer.expect("the peer was connected just above")
     }
 }

@@ -148,7 +148,7 @@ fn announce_pull(router: &mut Router, wants: &InterestUpdate<'_>) {
 #[inline(never)]
 pub(super) fn note_pull(router: &mut Router, wants: &InterestUpdate<'_>) {
     router.interest.budget.charge(price::SUBSCRIPTION);
-    let name = name_of_pull(wants.pattern).expect("services marks the subjects of pulls");
+    let name = name_of_pull(wants.pattern).expect("an announced pull's reply subject has the pull suffix");
     if wants.weight > 0 {
         let requester = (wants.layer.account(), wants.queue.into());
         router.pulls.0.insert(name.into(), requester);

@@ -519,7 +519,7 @@ impl<W: Watch> Delivering<'_, W> {
             error = UniformBatch::of_one(Message::write(to, b"", status, b"", &mut error_tail));
             copy.uniform = &error;
             copy.shared = None;
-            link = self.links.get_mut(slot).expect("it was there before");
+            link = self.links.get_mut(slot).expect("the link was found earlier in this function");
         }
         let uniform = copy.uniform;
         let message = &copy.uniform.first;

@@ -238,7 +238,7 @@ pub fn depart_link(router: &mut Router, slot: Slot, wanted: &LinkInterest) -> Mo
     let link = router
         .links
         .get(slot)
-        .expect("it was found movable")
+        .expect("the caller has checked that the link exists and is movable")
         .clone();
     router.links.begin_move(&link, true);
     MovedLink {
@@ -259,7 +259,7 @@ pub fn finish_link_move(
 ) -> LinkMoveRemainder {
     let slot = moved.old_id.slot;
     let links = &mut router.links;
-    let mut own = links.moving.take(slot).expect("it has departed");
+    let mut own = links.moving.take(slot).expect("`detach_link` has registered the migration");
     links.touch_fading(&mut own);
     let touched = own.touched;
     let (shards, until) = &mut links.moving.left_for;

@@ -156,7 +156,7 @@ impl Services {
         if unanswered_subject(message.headers()).is_some()
             && let Some(asked) = awaited.asked.take()
         {
-            let awaited = self.replies.remove(key).expect("it was found");
+            let awaited = self.replies.remove(key).expect("the pending response was just looked up");
             self.report_failure(router, &awaited, Failure::Unavailable);
             if self.admit_relay(router) {
                 self.count_refusal(router, awaited.requester(), &asked.subject, Some(&asked));

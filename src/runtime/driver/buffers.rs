@@ -302,7 +302,7 @@ fn memory_layout() -> Layout {
 }
 
 fn pages(size: usize) -> Layout {
-    Layout::from_size_align(size, PAGE).expect("constants make a valid layout")
+    Layout::from_size_align(size, PAGE).expect("the constant size and alignment form a valid layout")
 }
 
 fn allocate(layout: Layout) -> NonNull<u8> {

@@ -399,7 +399,7 @@ fn borrowed(socket: &RawFd) -> BorrowedFd<'_> {
 }
 
 fn timespec(time: Duration) -> Timespec {
-    Timespec::try_from(time.min(WAIT_MAX)).expect("an hour fits")
+    Timespec::try_from(time.min(WAIT_MAX)).expect("`MAX_TIMEOUT` fits in a timespec")
 }
 
 impl std::fmt::Debug for Epoll {

@@ -27,7 +27,7 @@ impl Store {
 /// Unwraps the store, borrowing only that field of the pump.
 fn existing(store: &mut Option<Store>) -> &mut Store {
     let store = store.as_mut();
-    store.expect("streams exist with JetStream only, and that has a store")
+    store.expect("only a server with JetStream has streams, and it has a store")
 }
 
 impl Pump {

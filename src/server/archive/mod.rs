@@ -97,11 +97,11 @@ impl RunningArchive {
         let jetstream = options
             .jetstream
             .as_ref()
-            .expect("the bucket is of these options");
+            .expect("the bucket was opened from these options");
         let archive = jetstream
             .archive
             .clone()
-            .expect("the bucket is of these options");
+            .expect("the bucket was opened from these options");
         let driver = Driver {
             settings: Settings::within(
                 options.memory.bytes / MEMORY_SHARE,
@@ -239,7 +239,7 @@ impl Driver {
                 }
             });
         match started {
-            Ok(_) => sender.send(job).expect("the thread waits for it"),
+            Ok(_) => sender.send(job).expect("the spawned thread holds the receiver"),
             Err(error) => {
                 job.fail(format!("no thread could be started: {error}"));
                 drop(self.events.0.send(Event::Done(Box::new(job))));

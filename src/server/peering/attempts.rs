@@ -55,7 +55,7 @@ pub(super) async fn first_of<T>(
     let (index, broken) = failures
         .into_iter()
         .min_by_key(rank)
-        .expect("all have failed");
+        .expect("every attempt has failed, and there was at least one");
     (index, Err(broken))
 }
 

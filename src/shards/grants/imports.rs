@@ -110,7 +110,7 @@ pub(super) fn pattern_of(destination: &str) -> String {
 fn crossings_of_subject(account: &Account, subject: &[u8]) -> Vec<Crossing> {
     let mut all = Vec::new();
     account.services.matching(subject, &mut |index, there| {
-        let import = account.services.get(index).expect("it has matched");
+        let import = account.services.get(index).expect("a matched import exists");
         all.push((import.from, there.into()));
     });
     all

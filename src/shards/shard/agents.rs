@@ -40,7 +40,7 @@ impl Sessions {
         let has_more = !self.dispatch_store_events(account)
             | self.renew_some(account)
             | self.notify_rivals(account);
-        let uplink = self.uplink(account).expect("only its agent ends it");
+        let uplink = self.uplink(account).expect("an uplink is only removed by its agent");
         uplink.agent = Some(agent);
         uplink.is_due = false;
         self.step(agent, |session, context| {
@@ -88,7 +88,7 @@ impl Sessions {
             } else {
                 self.router.charge(bytes.len());
                 if let Some(briefing) = AgentUpdate::read(&mut bytes) {
-                    let uplink = self.uplink(account).expect("only its agent ends it");
+                    let uplink = self.uplink(account).expect("an uplink is only removed by its agent");
                     uplink.handle_briefing(index, briefing);
                 }
             }
@@ -97,7 +97,7 @@ impl Sessions {
                 break;
             }
         }
-        let uplink = self.uplink(account).expect("only its agent ends it");
+        let uplink = self.uplink(account).expect("an uplink is only removed by its agent");
         let store = uplink.store(index);
         store.channel.give_back(input);
         store.has_news = !is_all;
@@ -154,7 +154,7 @@ impl Sessions {
             .filter(|(own, _)| *own == account)
             .map(|(_, slot)| slot);
         self.uplink(account)
-            .expect("only its agent ends it")
+            .expect("an uplink is only removed by its agent")
             .renews_from = next;
         next.is_some()
     }

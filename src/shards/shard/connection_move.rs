@@ -410,7 +410,7 @@ impl Sessions {
                 self.router.subscribe_moved(&NewSubscription {
                     account: record.account,
                     slot: id.slot,
-                    pattern: Pattern::new(&record.subject).expect("the old shard had it"),
+                    pattern: Pattern::new(&record.subject).expect("the old shard has validated the pattern"),
                     queue: &record.queue,
                     sid: &record.sid,
                 })

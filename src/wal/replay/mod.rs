@@ -269,7 +269,7 @@ impl Reader {
             let member = replay
                 .members
                 .get_mut(&stream)
-                .expect("it was put together");
+                .expect("the member was reconstructed");
             if member
                 .entries
                 .last()

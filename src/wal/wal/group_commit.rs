@@ -345,7 +345,7 @@ impl<O: Copy + Ord> Wal<O> {
     }
 
     pub(super) fn batch_is_durable(&mut self, write: Write) {
-        let batch = self.in_flight.take().expect("a batch is out");
+        let batch = self.in_flight.take().expect("a batch is in flight");
         self.durable = batch.head;
         self.early.note_flushed(batch.flushes_early);
         self.figures.batches += 1;
@@ -368,7 +368,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// Handles a failed write. The batch is rewritten unchanged, in another file if there is one.
     /// The first retry is immediate, and later ones are delayed.
     pub(super) fn batch_has_failed(&mut self, mut write: Write, error: FileError) {
-        let in_flight = self.in_flight.as_mut().expect("a batch is out");
+        let in_flight = self.in_flight.as_mut().expect("a batch is in flight");
         let number = in_flight.head.number;
         let bytes = write.bytes().len() as u64;
         if let Some(place) = self.ring.replace(number, bytes, self.now) {

@@ -199,7 +199,7 @@ impl<O: Copy + Ord> Wal<O> {
 
     pub fn chore_done(&mut self, id: ChoreId, result: Result<(), FileError>, now: Now) {
         self.wake(now);
-        let purpose = self.outputs.chores.remove(&id).expect("a chore is out");
+        let purpose = self.outputs.chores.remove(&id).expect("the job is in flight");
         match purpose {
             ChorePurpose::Make(name) => self.ring.made(name, result, self.now),
             ChorePurpose::Zero(name) => self.ring.zeroed(name, result.is_ok()),

@@ -112,9 +112,9 @@ impl Puller {
             request,
             "{{\"batch\":{count},\"expires\":{EXPIRES_NS},\"idle_heartbeat\":{HEARTBEAT_NS}"
         )
-        .expect("a Vec takes every byte");
+        .expect("writing to a Vec cannot fail");
         if let Some(max_bytes) = self.max_bytes {
-            write!(request, ",\"max_bytes\":{max_bytes}").expect("a Vec takes every byte");
+            write!(request, ",\"max_bytes\":{max_bytes}").expect("writing to a Vec cannot fail");
         }
         request.push(b'}');
         wire.publish(out, &self.next, Some(&self.inbox), &request);

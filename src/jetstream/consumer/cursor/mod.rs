@@ -318,7 +318,7 @@ impl Cursor {
         match &mut self.work {
             Work::Time(_) => return,
             Work::Subjects { .. } => {
-                let lasts = self.lasts.as_mut().expect("it lists the last messages");
+                let lasts = self.lasts.as_mut().expect("a cursor that scans subjects has a last-per-subject list");
                 lasts.dropped_early = segment.last;
                 return;
             }

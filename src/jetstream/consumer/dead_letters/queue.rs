@@ -120,7 +120,7 @@ impl DeadLetters {
 
     /// Marks the next unsent letter as in flight.
     pub(super) fn note_sent(&mut self, bytes: usize, now: Now) {
-        let sequence = self.unsent.pop_front().expect("a letter is next");
+        let sequence = self.unsent.pop_front().expect("`next_unsent` has returned a letter");
         let on_slow_link = (self.out_bytes() + bytes) / SLOW_BYTES_PER_SECOND;
         let wait = Duration::from_secs(on_slow_link as u64).clamp(AGAIN_AFTER, self.doubled_wait());
         self.send_again_at(now.after(wait), sequence, bytes);
@@ -192,7 +192,7 @@ impl DeadLetters {
 
     /// Discards the next unsent letter. Returns its cause, unless the letter was already stored.
     pub(super) fn drop_next(&mut self) -> Option<Cause> {
-        let sequence = self.unsent.pop_front().expect("a letter is next");
+        let sequence = self.unsent.pop_front().expect("`next_unsent` has returned a letter");
         self.waiting.remove(&sequence)
     }
 

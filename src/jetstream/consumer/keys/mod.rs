@@ -419,14 +419,14 @@ impl Keys {
 
     #[inline]
     fn end_flight(&mut self, flight: u32) {
-        let ended = self.flights.remove(flight).expect("it was found");
+        let ended = self.flights.remove(flight).expect("the in-flight slot is occupied");
         (self.by_sequence).remove(self.hasher.hash_one(ended.sequence), flight);
         let key = &mut self.entries[ended.key];
         match ended.ends_at {
             Some(_) => {
                 key.backlog
                     .as_mut()
-                    .expect("it names the message")
+                    .expect("a key with a lingering message has a backlog")
                     .lingering = 0
             }
             None => key.pending -= 1,
@@ -461,7 +461,7 @@ impl Keys {
     fn review_backlog(&mut self, slot: u32) {
         let known_max = self.known_max();
         let key = &mut self.entries[slot];
-        let backlog = key.backlog.as_mut().expect("it has one");
+        let backlog = key.backlog.as_mut().expect("the caller has checked that the key has a backlog");
         let new = backlog.lists(key.pending > 0, key.since);
         let old: Listed = std::mem::replace(&mut backlog.listed, new);
         relist(&mut self.ready, old.ready, new.ready, slot);

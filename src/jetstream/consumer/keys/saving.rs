@@ -26,7 +26,7 @@ impl Keys {
             let mut key = *key;
             self.name.clear();
             self.name.extend_from_slice(name);
-            let slot = self.slot_of(self.find_name(), now).expect("it has a name");
+            let slot = self.slot_of(self.find_name(), now).expect("a lookup by name never returns `NoKey`");
             // A record comes from a file, and may list a message twice.
             let is_taken = pending.binary_search(&key.lingering).is_ok();
             if is_taken || self.flight_of(key.lingering).is_some() {

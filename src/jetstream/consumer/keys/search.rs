@@ -83,7 +83,7 @@ impl Keys {
             self.search.ask_for(refill.slot);
         }
         for slot in self.with_backlogs() {
-            let backlog = self.entries[slot].backlog.as_mut().expect("it has one");
+            let backlog = self.entries[slot].backlog.as_mut().expect("`slots_with_backlog` only returns keys with a backlog");
             let starts = [backlog.begin_count(), self.search.count];
             self.search.count = starts.into_iter().flatten().min();
             self.review(slot);
@@ -141,7 +141,7 @@ impl Keys {
         self.search.count = Some(next).filter(|_| rest != Rest::Idle);
         if rest == Rest::Idle {
             for slot in self.with_backlogs() {
-                let backlog = self.entries[slot].backlog.as_mut().expect("it has one");
+                let backlog = self.entries[slot].backlog.as_mut().expect("`slots_with_backlog` only returns keys with a backlog");
                 backlog.end_count();
                 self.review(slot);
             }

@@ -306,7 +306,7 @@ impl Pending {
         count: u64,
         now: Now,
     ) {
-        let count = usize::try_from(count).expect("a run is short");
+        let count = usize::try_from(count).expect("the length of a batch fits in a usize");
         if self.ring.is_crowded(count) {
             self.make_room(count);
         }
@@ -434,7 +434,7 @@ impl Pending {
     pub(super) fn deliver_first_again(&mut self, max: usize) {
         let first: Vec<_> = self.iter().take(max).map(|entry| entry.sequence).collect();
         for sequence in first {
-            let slot = self.entry_of(sequence).expect("it is pending");
+            let slot = self.entry_of(sequence).expect("the message was just listed as pending");
             self.await_delivery(slot);
         }
     }

@@ -132,7 +132,7 @@ impl Progress {
     #[inline]
     pub(in crate::consumer) fn drop_first_settled(&mut self) -> Option<Sequence> {
         let first = self.first_settled()?;
-        let entry = self.pending.remove(first).expect("it is pending");
+        let entry = self.pending.remove(first).expect("`first_settled` returns a pending message");
         self.ledger.ended(Ending::Acknowledged, 1);
         self.floor.consumer_sequence = entry.consumer_sequence.max(self.floor.consumer_sequence);
         Some(first)

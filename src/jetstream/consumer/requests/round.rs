@@ -74,7 +74,7 @@ impl Round<'_> {
         self.key = request.turn.after().unwrap_or_else(|| {
             self.has_all = true;
             let line = &self.requests.lines[self.line];
-            line.first().expect("it has a request")
+            line.first().expect("the queue contains the current request")
         });
         Taken::Yes
     }

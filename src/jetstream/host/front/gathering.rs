@@ -67,7 +67,7 @@ impl Front {
 
     pub(super) fn handle_host_stats(&mut self, number: u64, figures: HostStats) {
         let gathering = self.gatherings.remove(&number);
-        let mut gathering = gathering.expect("a host answers each survey once");
+        let mut gathering = gathering.expect("a host responds to each stats query once");
         let sum = &mut gathering.sum;
         sum.streams.extend(figures.streams);
         sum.used.memory += figures.used.memory;
@@ -91,7 +91,7 @@ impl Front {
         } = gathering;
         let subject = request.message.get().subject;
         let subject = self.responder.without_domain(subject.as_bytes());
-        let call = Call::of(&subject).expect("the front keeps only requests that it knows");
+        let call = Call::of(&subject).expect("the frontend only keeps requests whose subject it has parsed");
         let catalog = &self.catalog;
         let server = &self.responder.server;
         let payload = match page {

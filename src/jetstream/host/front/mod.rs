@@ -305,7 +305,7 @@ impl Front {
         let subject = request.message.get().subject;
         let subject = self.responder.without_domain(subject.as_bytes());
         let subject = subject.into_owned();
-        let call = Call::of(&subject).expect("the front keeps only requests that it knows");
+        let call = Call::of(&subject).expect("the frontend only keeps requests whose subject it has parsed");
         match returned {
             None => self.dispatch(&call, request, false),
             Some(id) => {

@@ -97,7 +97,7 @@ impl Front {
             return;
         }
         self.catalog.remove(name);
-        let claimed = self.catalog.restore(entry).expect("the name is free");
+        let claimed = self.catalog.restore(entry).expect("the stream's old entry was just removed");
         let what = match (was_offline, claimed) {
             (true, Claimed::Alone) => "is online again",
             (true, Claimed::Shared) => "is online again, and shares subjects with another stream",

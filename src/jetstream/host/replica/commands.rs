@@ -157,7 +157,7 @@ impl Replicas {
             Ok(()) => {
                 let key = streams
                     .key_of(StreamId(stream.number))
-                    .expect("it is restored");
+                    .expect("the stream was just restored");
                 let mut replica =
                     StreamReplica::new(stream, Stage::Opening(saved.flatten().map(Box::new)));
                 replica.spare_log = spare_log.map(Box::new);
@@ -242,7 +242,7 @@ impl Replicas {
         if member.is_some() || !is_founder && stream.group > 0 {
             let new = streams[key]
                 .recovered_stream()
-                .expect("it was just created");
+                .expect("the stream was just created");
             new.begin_to_follow(stream.group);
             let member = member.unwrap_or_else(|| context.rng.next_u64() | 1);
             let identity = Identity {

@@ -94,7 +94,7 @@ impl ConsistentGets {
     }
 
     fn pop(&mut self) -> QueuedMessage {
-        let (_, get) = self.waiting.pop_front().expect("a get waits");
+        let (_, get) = self.waiting.pop_front().expect("the queue of gets is not empty");
         (self.first, self.bytes) = (self.first + 1, self.bytes - get.size());
         for covering in [&mut self.rounds, &mut self.indexes] {
             while covering.front().is_some_and(|(_, end)| *end <= self.first) {

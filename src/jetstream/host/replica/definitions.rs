@@ -187,7 +187,7 @@ impl Comparison {
     fn take_next(&mut self) -> String {
         let behind = (Bound::Excluded(&*self.last), Bound::Unbounded);
         let mut names = self.open.range::<str, _>(behind).chain(&self.open);
-        self.last = names.next().expect("one is open").clone();
-        self.open.take(&self.last).expect("it was there")
+        self.last = names.next().expect("at least one consumer is unchecked").clone();
+        self.open.take(&self.last).expect("the name was just read from this set")
     }
 }

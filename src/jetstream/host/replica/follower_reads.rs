@@ -101,7 +101,7 @@ impl StreamReplica {
             let Some(reads) = Some(&mut self.reads).filter(is_due) else {
                 return;
             };
-            let (_, _, get) = reads.waiting.pop_front().expect("it is due");
+            let (_, _, get) = reads.waiting.pop_front().expect("`is_due` has found a waiting get");
             reads.bytes -= get.size();
             if reads.waiting.is_empty() {
                 *reads = Reads::default();

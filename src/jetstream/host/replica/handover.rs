@@ -62,8 +62,8 @@ impl StreamReplica {
     /// Returns whether the wait after the announcement is over and the stream has stopped serving.
     pub(super) fn follow_announcement(&mut self, view: &mut StreamView<'_>) -> bool {
         let now = view.context.responder.time.now;
-        let own = self.lead.announced.as_mut().expect("it has announced");
-        let stream = view.slot.recovered_stream().expect("it leads");
+        let own = self.lead.announced.as_mut().expect("a leadership transfer has been announced");
+        let stream = view.slot.recovered_stream().expect("a leader's stream is open");
         if own.quiet.0 != stream.log().next_sequence() {
             own.quiet = (stream.log().next_sequence(), now);
         }
@@ -81,7 +81,7 @@ impl StreamReplica {
     fn wind_down(&mut self, view: &mut StreamView<'_>, member: u64) {
         self.lead.announced = None;
         self.set_serving(view, false);
-        let stream = view.slot.recovered_stream().expect("it leads");
+        let stream = view.slot.recovered_stream().expect("a leader's stream is open");
         for (subject, reply, body) in stream.wind_down(view.context.responder.time) {
             view.context
                 .relay()

@@ -158,13 +158,13 @@ impl StreamReplica {
     fn follow(&mut self, view: &mut StreamView<'_>, known_peers: &Peers) -> Rest {
         let time = view.context.responder.time;
         let wanted = &self.assignment.wanted;
-        let stream = view.slot.recovered_stream().expect("it is open");
-        let replica = self.member.as_mut().expect("a member has one");
+        let stream = view.slot.recovered_stream().expect("the stream is open");
+        let replica = self.member.as_mut().expect("a replica in the member stage has a Raft member");
         let before = stream.log().next_sequence();
         let rest = replica.follow(stream, time.now);
         let stored = stream.log().next_sequence().saturating_sub(before);
         view.slot.steps += stored.min(APPLIED_COUNTED_MAX) * price::STORED as u64;
-        let stream = view.slot.recovered_stream().expect("it is open");
+        let stream = view.slot.recovered_stream().expect("the stream is open");
         let applied = stream.log().applied().index;
         // Without a leader, no replica can get further than what it knows to be committed.
         let group = &replica.group;
@@ -242,8 +242,8 @@ impl StreamReplica {
         let now = view.context.responder.time.now;
         let is_delayed = view.context.commit_delay.holds(view.slot.id);
         let is_drained = self.lead.handover.is_some() && self.drained_at(view.context) <= now;
-        let stream = view.slot.recovered_stream().expect("it is open");
-        let replica = self.member.as_mut().expect("a member has one");
+        let stream = view.slot.recovered_stream().expect("the stream is open");
+        let replica = self.member.as_mut().expect("a replica in the member stage has a Raft member");
         let is_deposed = !replica.group.is_leader() || replica.group.term() != self.lead.term;
         if is_deposed || replica.is_deadlocked(now) {
             self.resign(view);
@@ -382,7 +382,7 @@ impl StreamReplica {
         let slot = &mut *view.slot;
         self.has_caught_up = false;
         slot.serves_reads = false;
-        let stream = slot.recovered_stream().expect("it is open");
+        let stream = slot.recovered_stream().expect("the stream is open");
         self.unlogged_state = Some(Box::new(stream.take_unlogged_state()));
         let Some(directory) = stream.log().files().directory() else {
             self.rollback = Some(Box::new(Rollback::new(
@@ -418,7 +418,7 @@ impl StreamReplica {
         let old = view
             .slot
             .recovered_stream()
-            .expect("it stays until the new one is built");
+            .expect("the old stream stays open until the rollback has built the new one");
         if rollback.step(old.log_mut())
             && let Some(rollback) = self.rollback.take()
         {
@@ -508,7 +508,7 @@ impl StreamReplica {
                 .flat_map(|it| it.members().voting_replicas())
                 .chain(group.is_none().then_some(known_peers.me))
         };
-        let stream = view.slot.recovered_stream().expect("it is open");
+        let stream = view.slot.recovered_stream().expect("the stream is open");
         let refusal = self
             .lead
             .refusal
@@ -650,7 +650,7 @@ impl StreamReplica {
         let name = self.assignment.name();
         let news = HostEvent::Leads(self.assignment.account.clone(), name.to_owned());
         view.context.cluster_mut().news.push_back(news);
-        let stream = view.slot.recovered_stream().expect("it serves");
+        let stream = view.slot.recovered_stream().expect("a serving stream is open");
         let consumers: Vec<String> = stream
             .consumers()
             .names_after("")

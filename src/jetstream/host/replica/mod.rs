@@ -343,7 +343,7 @@ impl StreamReplica {
             let known_peers = &context
                 .cluster
                 .as_ref()
-                .expect("it has replicas")
+                .expect("a host with replicas is in a cluster")
                 .known_peers;
             replica.group.take_debug_lines(known_peers, |line| {
                 let account = &context.responder.account;

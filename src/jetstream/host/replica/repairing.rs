@@ -168,8 +168,8 @@ impl StreamReplica {
         // A stale replica needs no repair, because it is about to get a full snapshot. The
         // exception is a replica that must found the stream's new group.
         let is_needed = matches!(self.stage, Stage::Member) || self.must_found(&known_peers);
-        let open = view.slot.as_open_mut().expect("it is open");
-        let group = &mut self.member.as_mut().expect("it has one").group;
+        let open = view.slot.as_open_mut().expect("`run_repairs` has checked that the stream is open");
+        let group = &mut self.member.as_mut().expect("`run_repairs` has checked that the replica has a member").group;
         let repairs = self.repairs.get_or_insert_default();
         let log = open.stream.log_mut();
         let was_waiting = log.awaits_messages();

@@ -297,7 +297,7 @@ impl StreamReplica {
             if stream.log().applied().index == 0 {
                 view.context.restore_definitions(view.slot);
             }
-            let stream = view.slot.recovered_stream().expect("it is open");
+            let stream = view.slot.recovered_stream().expect("the stream is open");
             let log = stream.log_mut();
             log.replicate(
                 Applied {

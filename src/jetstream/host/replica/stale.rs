@@ -136,7 +136,7 @@ impl Stale {
             self.has_applied_all = true;
             return Rest::Idle;
         }
-        let earlier = self.earlier.as_mut().expect("it continues the log");
+        let earlier = self.earlier.as_mut().expect("a previous member that continues the log exists");
         let last = earlier.group.last().0;
         if self.first_uncommitted.is_none() {
             let committed = earlier.group.committed().min(last);

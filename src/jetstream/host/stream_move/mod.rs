@@ -161,7 +161,7 @@ impl Moves {
         {
             log.require_flush();
         }
-        slot.as_open_mut().expect("it is open").forget_flush();
+        slot.as_open_mut().expect("a stream that can leave is open").forget_flush();
         self.ask_wal(streams, context, key);
         true
     }
@@ -171,7 +171,7 @@ impl Moves {
     #[cold]
     pub(super) fn ask_wal(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
         let slot = &streams[key];
-        let leaving = self.leaving.get_mut(&key).expect("it is leaving");
+        let leaving = self.leaving.get_mut(&key).expect("the stream has an outgoing move");
         let log = slot.as_open().map(|open| open.stream.log());
         let needs_sync = log.is_some_and(|log| log.files().has_unsynced_acks());
         if slot.orders_out > 0 || needs_sync || leaving.stage != Stage::Writing {
@@ -245,7 +245,7 @@ impl Moves {
         };
         leaving.until = Now::NEVER;
         streams[key].unanswered.get_or_insert_default();
-        let open = streams[key].as_open().expect("it is open");
+        let open = streams[key].as_open().expect("a stream that can leave is open");
         let config = Box::new(open.stream.config().clone());
         if replica.is_none() {
             // A request in flight may create a consumer, whose pull requests must switch over too.
@@ -333,7 +333,7 @@ impl Moves {
             // During shutdown the stream stays here, so that this host writes its files.
             return;
         }
-        let leaving = self.leaving.remove(&key).expect("it is leaving");
+        let leaving = self.leaving.remove(&key).expect("the stream has an outgoing move");
         let mut view = streams.view(key, context);
         // The next dead letter reopens the inbox. A letter in flight is resent with the same id.
         if (view.slot.as_open()).is_some_and(|open| open.stream.has_letter_inbox()) {
@@ -387,7 +387,7 @@ impl Moves {
     }
 
     fn note_arrival(&mut self, context: &mut HostContext, id: StreamId, key: u32) {
-        let awaited = self.arriving.get_mut(&key).expect("it is expected");
+        let awaited = self.arriving.get_mut(&key).expect("the stream has an incoming move");
         *awaited -= 1;
         if *awaited == 0 {
             self.arriving.remove(&key);

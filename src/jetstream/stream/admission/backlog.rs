@@ -90,7 +90,7 @@ impl QueuedMessage {
 
     pub(in crate::stream) fn publication(&self) -> Publication<'_> {
         Publication {
-            subject: Subject::new(&self.subject).expect("it is the copy of a subject"),
+            subject: Subject::new(&self.subject).expect("the bytes were copied from a valid subject"),
             reply: &self.reply,
             headers: &self.headers,
             payload: &self.payload,

@@ -166,7 +166,7 @@ impl MessageIds {
         let distances = distances.unwrap_or(0);
         let ids = &mut self.runs[index].ids;
         let offset = u32::try_from(index * RUN_IDS as usize + ids.len());
-        let offset = offset.expect("memory ends before the keys do");
+        let offset = offset.expect("memory runs out before the number of IDs overflows a u32");
         ids.push(IdEntry { short, distances });
         let key = self.first_run_key().wrapping_add(offset);
         self.latest.insert(hash_of(short), key);
@@ -200,7 +200,7 @@ impl MessageIds {
         while self.count > 0 {
             let index = self.runs.len() - 1;
             let offset = index * RUN_IDS as usize + self.runs[index].ids.len() - 1;
-            let offset = u32::try_from(offset).expect("it was a key");
+            let offset = u32::try_from(offset).expect("the offset of an existing entry fits in a u32");
             let key = self.first_run_key().wrapping_add(offset);
             let (run, known) = self.at(key);
             if run.sequence_of(known) < first {

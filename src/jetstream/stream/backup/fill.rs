@@ -296,7 +296,7 @@ impl Fill {
     /// their complete records have been applied.
     fn answer_chunks_before(&mut self, end: usize, room: u64, stream: &mut Core) {
         while self.owed.front().is_some_and(|(_, own)| *own < end) {
-            let (to, _) = self.owed.pop_front().expect("it was there");
+            let (to, _) = self.owed.pop_front().expect("the loop condition has found a pending chunk");
             let shown = FillShown {
                 found: self.found.take(),
                 room,
@@ -391,7 +391,7 @@ impl FillTarget<'_> {
         definitions.add_restored(config, created, state.as_ref());
         stream.consumers.start(&name);
         let until = stream.time.now.after(SWITCH_MAX);
-        let own = stream.consumers.get_mut(&name).expect("it is added");
+        let own = stream.consumers.get_mut(&name).expect("the consumer was just added");
         own.expect_client_until(until);
         Ok(())
     }

@@ -256,7 +256,7 @@ impl Backups {
     }
 
     fn conclude(&mut self, stream: &Core) -> RestoreProgress {
-        let own = self.restore.take().expect("it is restored");
+        let own = self.restore.take().expect("a restore is in progress");
         self.held_bytes = 0;
         self.effects.extend([
             StreamEffect::Listen(StreamSubscription::Restore, None),
@@ -374,7 +374,7 @@ impl Restore {
                 Next::End if self.older.is_some() => {
                     self.older
                         .take()
-                        .expect("it is there")
+                        .expect("the match guard has checked for a legacy restore")
                         .finish(&mut self.content, follower.core)?;
                     self.content.end_messages(follower);
                     self.step = Step::Consumers;
@@ -592,7 +592,7 @@ impl Content {
 
     /// Skips to the backup's last sequence, because its last messages may have been deleted.
     fn end_messages(&self, follower: &mut Follower<'_>) {
-        let state = self.state.expect("it comes first");
+        let state = self.state.expect("the stream's state precedes its messages in a backup");
         let time = u64::try_from(state.last_ts.nanos()).unwrap_or(0);
         follower.apply(&Change::SkipTo(
             state.last_seq + 1,

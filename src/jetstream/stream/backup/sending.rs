@@ -238,7 +238,7 @@ impl Backups {
 
     /// Ends a backup. `failure` is the error status for the client.
     fn end_snapshot(&mut self, stream: &mut Core, number: u8, failure: Option<&str>) {
-        let backup = self.backups.remove(&number).expect("it ends once");
+        let backup = self.backups.remove(&number).expect("a backup is only ended once");
         if let Some(view) = backup.view {
             stream.log.views().close(view);
         }
@@ -370,7 +370,7 @@ impl OutgoingBackup {
             });
             return Ok(true);
         }
-        let view = self.view.expect("something is left to write");
+        let view = self.view.expect("the view is open until all messages are written");
         let sequence = match stream.log.views().next(view) {
             InView::Message(sequence) => sequence,
             InView::Lost => return Err(OVERTAKEN.to_owned()),

@@ -107,7 +107,7 @@ impl Definitions<'_> {
         self.core.save(&config_of(name));
         self.mark_redefined(name);
         if let Some(mut event) = self.core.consumer_event(Action::ConsumerCreated, name) {
-            let consumer = self.core.consumers.get(name).expect("it was just added");
+            let consumer = self.core.consumers.get(name).expect("the consumer was just added");
             event.changes = initial_fields(consumer.config());
             self.core.record(event);
         }
@@ -204,7 +204,7 @@ impl Definitions<'_> {
                 .inherit(&consumer.ledger().lost, self.core.time.wall);
             self.core.log.remove_state(&lost_work_of(name));
         }
-        let consumer = self.core.consumers.get_mut(name).expect("it is there");
+        let consumer = self.core.consumers.get_mut(name).expect("the consumer was found above");
         for (cause, count) in consumer.take_unrecorded_losses() {
             self.core.record_consumer_loss(name, cause, count);
         }
@@ -212,7 +212,7 @@ impl Definitions<'_> {
         self.core.log.remove_state(name.as_bytes());
         let filter = self.core.consumers.remove(name, &self.core.log);
         self.core
-            .interest_ended(filter.expect("the consumer was there"), cause);
+            .interest_ended(filter.expect("the consumer was found above"), cause);
         if let Some(removal) = removal {
             self.core.record_removal(*removal);
         }

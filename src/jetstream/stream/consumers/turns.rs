@@ -87,7 +87,7 @@ impl Consumers {
         let mut rest = Rest::Idle;
         let mut slice = Slice::new(log, self.ready.len().min(CONSUMERS_PER_SLICE));
         while slice.goes_on(log) {
-            let key = self.ready.pop_front().expect("they were counted");
+            let key = self.ready.pop_front().expect("the loop budget is at most the length of the run queue");
             let consumer = &mut self.entries[key].consumer;
             consumer.terms = terms;
             if consumer.owner_verdict.is_none() {

@@ -212,7 +212,7 @@ impl Core {
                     rest => return rest,
                 }
             }
-            let removal = self.history.uncounted.pop_front().expect("it is the first");
+            let removal = self.history.uncounted.pop_front().expect("the queue has a front entry");
             let event = self.with_counts(removal);
             self.record(event);
         }

@@ -186,7 +186,7 @@ impl Core {
         if limits.per_subject().is_none() {
             self.displace_ranges(sequence);
         }
-        let subject = self.log.subject_of(sequence).expect("it was just stored");
+        let subject = self.log.subject_of(sequence).expect("the message was just stored");
         if self.displace(Some(subject)).is_err() {
             // Keep the name, because the subject's ID may be reused in the meantime.
             let mut name = Vec::new();

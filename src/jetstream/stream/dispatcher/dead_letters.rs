@@ -93,7 +93,7 @@ impl Dispatcher<'_> {
                 consumer.dead_letter_answered(sequence, Some(why.clone()), time.now, outputs);
             });
         }
-        let inbox = self.letter_inbox.as_mut().expect("a letter has an inbox");
+        let inbox = self.letter_inbox.as_mut().expect("the inbox is created before a dead letter is queued");
         inbox.warning = Some(format!(
             "cannot store the dead letters of consumer {name:?}: {why:?}"
         ));

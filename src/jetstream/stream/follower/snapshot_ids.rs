@@ -94,7 +94,7 @@ impl Follower<'_> {
 
 fn write_part(kind: &[u8], payload: &[u8], out: &mut Vec<u8>) {
     let part = NewMessage {
-        subject: Subject::new(kind).expect("a word is a subject"),
+        subject: Subject::new(kind).expect("a part's kind is a valid subject"),
         headers: &[],
         payload,
         time: 0,

@@ -137,7 +137,7 @@ impl Intake<'_> {
             if self.core.awaits_removals() {
                 return Rest::Reading;
             }
-            let queued = self.admission.backlog.pop().expect("it is not empty");
+            let queued = self.admission.backlog.pop().expect("the backlog is not empty");
             let quota = quota.after(bytes, self.core.log.bytes());
             self.admission.backlog.quota = quota;
             let message = queued.publication();

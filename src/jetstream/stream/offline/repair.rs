@@ -55,7 +55,7 @@ impl RepairedStates {
                 for (name, saved) in *other {
                     states.entry(name.clone()).or_insert_with(|| saved.clone());
                 }
-                config_in(other).expect("it has one")
+                config_in(other).expect("this fallback was selected because it has a configuration")
             }
             (None, None) => {
                 notes.push("LOST: its configuration. It has the defaults, and its name as its only subject".to_owned());

@@ -391,7 +391,7 @@ impl Sourcing {
     }
 
     fn handle_rejection(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
-        let level = self.feed(id).request.as_ref().expect("it has asked").level;
+        let level = self.feed(id).request.as_ref().expect("the feed exists and has sent a request").level;
         // Other attempts of the same request would get the same rejection.
         self.disconnect(id);
         let feed = self.feed(id);
@@ -429,7 +429,7 @@ impl Sourcing {
     /// Restarts a source from the beginning, because its origin is a different stream than before,
     /// or has restarted empty.
     fn start_over(&mut self, id: FeedId) {
-        let feed = self.feeds.get_mut(&id).expect("it has asked");
+        let feed = self.feeds.get_mut(&id).expect("the feed exists and has sent a request");
         feed.position = 0;
         feed.identity = String::new();
         feed.since = None;
@@ -458,7 +458,7 @@ impl Sourcing {
             self.start_over(id);
         }
         self.count_missed(stream, id, passed);
-        let feed = self.feeds.get_mut(&id).expect("it has asked");
+        let feed = self.feeds.get_mut(&id).expect("the feed exists and has sent a request");
         if passed > feed.position || feed.identity != identity || feed.since.is_some() {
             feed.position = feed.position.max(passed);
             feed.identity = identity.into_owned();

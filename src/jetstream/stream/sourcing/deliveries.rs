@@ -106,7 +106,7 @@ impl Sourcing {
         {
             let queue = &mut self.feed(id).reading().queue;
             let before = queue.bytes();
-            let queued = queue.pop().expect("it is behind");
+            let queued = queue.pop().expect("a backlogged feed has a queued delivery");
             let own = before - queue.bytes();
             intake
                 .core
@@ -172,7 +172,7 @@ impl Sourcing {
         let Some((address, numbers)) = read_ack(message.reply) else {
             return self.handle_status(intake.core, id, message);
         };
-        let feed = self.feeds.get_mut(&id).expect("it reads");
+        let feed = self.feeds.get_mut(&id).expect("a feed that receives a delivery exists");
         let position = feed.position_in(intake.core);
         if address.consumer != feed.reading().consumer.as_bytes() {
             return Outcome::Done;

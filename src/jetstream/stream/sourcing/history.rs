@@ -150,7 +150,7 @@ impl Sourcing {
     /// has omitted messages, and must be replaced.
     #[cold]
     pub(super) fn go_back(&mut self, id: FeedId, numbers: &DeliveryNumbers) -> bool {
-        let feed = self.feeds.get_mut(&id).expect("it reads");
+        let feed = self.feeds.get_mut(&id).expect("a feed that receives a delivery exists");
         let reading = feed.reading();
         let is_durable = reading.is_durable;
         let has_gap = numbers.consumer_sequence != reading.delivered + 1;

@@ -116,7 +116,7 @@ impl Sourcing {
     }
 
     fn feed(&mut self, id: FeedId) -> &mut Feed {
-        self.feeds.get_mut(&id).expect("only feeds have an id")
+        self.feeds.get_mut(&id).expect("the id belongs to an existing feed")
     }
 
     fn follow(&mut self, stream: &mut Core) {

@@ -223,7 +223,7 @@ impl Sourcing {
         id: FeedId,
         mut from: Sequence,
     ) {
-        let feed = self.feeds.get_mut(&id).expect("it searches");
+        let feed = self.feeds.get_mut(&id).expect("the searching feed exists");
         let key = feed.key();
         let slice = stream.log.slice();
         let mut wake = stream.time.now;

@@ -43,7 +43,7 @@ impl Indexer<'_> {
             .messages
             .segments
             .with_file(file)
-            .expect("it has messages");
+            .expect("the segment has messages, so it is still in the log");
         for index in end.saturating_sub(SEGMENTS_AGED)..end {
             let segment = &self.messages.segments[index];
             // A segment with recent removals will soon need its entries again.

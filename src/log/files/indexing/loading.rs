@@ -110,7 +110,7 @@ impl Indexer<'_> {
             .wanted
             .parts_mut()
             .remove(&(file, Part::Whole));
-        let mut rebuild = index.rebuilds.remove(&file).expect("its read was out");
+        let mut rebuild = index.rebuilds.remove(&file).expect("a rebuild exists while its read is in flight");
         let at = self.messages.segments.with_file(file);
         let Some(at) = at.filter(|at| self.messages.segments[*at].is_evicted()) else {
             return;

@@ -73,7 +73,7 @@ impl Rebuild {
         segment: &Segment,
         mut each: impl FnMut(Record<'_>, (u32, u32)),
     ) -> bool {
-        let salt = segment.file.as_ref().expect("it has a file").salt;
+        let salt = segment.file.as_ref().expect("an evicted segment has a file").salt;
         // A short read means that damage has truncated the file, so the scan ends there.
         let end = if length(rest.len()) < self.wanted(segment) {
             self.offset + length(rest.len())

@@ -44,21 +44,21 @@ impl Indexer<'_> {
             return;
         };
         let index = self.messages.segments.with_file(own.file);
-        let segment = &self.messages.segments[index.expect("it stays while it is read")];
+        let segment = &self.messages.segments[index.expect("a segment is not removed while it is being scanned")];
         own.is_out = true;
         let work = own.reading.next_read(segment);
         self.orders.add_index(own.file, Indexing::Unfold, work);
     }
 
     pub(super) fn finish_unfolding_read(&mut self, file: FileNumber, read: &FileResult) {
-        let own = self.index.unfolding.as_mut().expect("its read was out");
+        let own = self.index.unfolding.as_mut().expect("a scan exists while its read is in flight");
         own.is_out = false;
         let Ok(bytes) = read else {
             self.index.rests = self.index.rests.max(1);
             return;
         };
         let index = self.messages.segments.with_file(file);
-        let segment = &self.messages.segments[index.expect("it stays while it is read")];
+        let segment = &self.messages.segments[index.expect("a segment is not removed while it is being scanned")];
         let has_ended = own.reading.scan(bytes, segment, |record, _| {
             if let Record::RemoveState { name } = record {
                 // Track this removal by name again, so that it can be rewritten.

@@ -56,7 +56,7 @@ impl Entry {
         let gap = self.offset.checked_sub(before.end());
         let numbers = [
             self.time.wrapping_sub(before.time),
-            u64::from(gap.expect("records ascend by their place")),
+            u64::from(gap.expect("records are in ascending offset order")),
             (self.record_bytes() as u64) << 1 | u64::from(self.has_headers()),
             u64::from(subject.0),
         ];

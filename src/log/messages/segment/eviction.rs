@@ -37,7 +37,7 @@ impl Segment {
         block_entries: usize,
     ) -> (IndexFile, Vec<u8>) {
         let entries = self.from(0).map(|(_, entry)| entry);
-        let file = self.file.as_ref().expect("the log is in files");
+        let file = self.file.as_ref().expect("the log uses file storage");
         IndexFile::write(entries, file, self.is_cold.then_some(cold), block_entries)
     }
 
@@ -74,7 +74,7 @@ impl Segment {
     }
 
     pub(super) fn summarise(&self, subjects: &[(SubjectId, SubjectState)]) -> Summary {
-        let (_, first_time) = self.first_message().expect("it has messages");
+        let (_, first_time) = self.first_message().expect("the segment has messages");
         let runs = runs_of(self.from(0).map(|(_, entry)| entry.distance));
         Summary::new(self.base, first_time, &runs, subjects)
     }
@@ -210,12 +210,12 @@ impl Segment {
         }
         let completed = self.complete(&found).filter(|all| self.add_up(all));
         let completed = completed.or_else(|| self.complete(&[]));
-        self.restore_entries(completed.expect("a summary adds up"));
+        self.restore_entries(completed.expect("the summary's counts are consistent"));
     }
 
     /// The messages of a cold segment that [`Segment::collect`] did not find.
     pub(crate) fn missing_among(&self, found: &[Entry]) -> Vec<Sequence> {
-        let all = self.evicted().expect("it is being rebuilt").from(0);
+        let all = self.evicted().expect("a segment that is being rebuilt is evicted").from(0);
         let missing = all.filter(|at| found.binary_search_by_key(at, |it| it.distance).is_err());
         missing.map(|at| self.sequence_at(at)).collect()
     }
@@ -224,7 +224,7 @@ impl Segment {
     pub(crate) fn load_completed(&mut self, found: &[Entry], subjects: Vec<SubjectId>) {
         let mut subjects = subjects.into_iter();
         let all = self.fill_up(found, |_| subjects.next());
-        self.restore_entries(all.expect("its records have the sizes that it has counted"));
+        self.restore_entries(all.expect("the found records fit the segment's byte count"));
     }
 
     fn restore_entries(&mut self, entries: Vec<Entry>) {

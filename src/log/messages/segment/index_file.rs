@@ -67,7 +67,7 @@ impl IndexFile {
         while let Some(first) = entries.peek().map(|entry| entry.distance) {
             let mut before = &Entry::ORIGIN;
             for entry in entries.by_ref().take(block_entries) {
-                let number = cold.map(|it| it.get(entry.subject()).expect("it is cold").number);
+                let number = cold.map(|it| it.get(entry.subject()).expect("every subject of a cold segment has a number").number);
                 all.extend(number.map(|number| (number, entry.distance)));
                 out.number((entry.distance - before.distance).into());
                 entry.write(

@@ -63,7 +63,7 @@ impl Segment {
             before((start.0, start.1 + 1)).saturating_sub(1)..before(end)
         });
         let lacks_file = blocks.is_none().then_some(Err(Missing(None)));
-        let summary = self.evicted().expect("its entries are on the disk");
+        let summary = self.evicted().expect("the segment is evicted");
 
         let in_block = move |block: usize| {
             let loaded = self.postings.get(&block);

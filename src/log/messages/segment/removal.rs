@@ -34,13 +34,13 @@ impl Segment {
             self.is_evicted = false;
             return self.set_entries(Vec::new());
         }
-        let summary = self.summary.as_mut().expect("it is evicted");
+        let summary = self.summary.as_mut().expect("an evicted segment has a summary");
         let was_first = summary.first() == self.base + u64::from(distance);
         summary.remove(distance);
         if was_first {
             let first = summary.first();
-            let time = self.entry(first).expect("the message was indexed").time;
-            self.summary.as_mut().expect("it is evicted").first_time = time;
+            let time = self.entry(first).expect("the new first message's entry was loaded before the removal").time;
+            self.summary.as_mut().expect("an evicted segment has a summary").first_time = time;
         }
     }
 

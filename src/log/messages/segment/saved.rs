@@ -24,7 +24,7 @@ impl Segment {
     pub(crate) fn save_summary(&self, subjects: &[(SubjectId, SubjectState)], out: &mut Vec<u8>) {
         let made = self.summary.is_none().then(|| self.summarise(subjects));
         let summary = self.summary.as_deref().or(made.as_ref());
-        let summary = summary.expect("it was made");
+        let summary = summary.expect("the summary existed or was just built");
         let rows = Rows::new(self.base, subjects);
         let rows = rows.as_bytes();
         let numbers = [

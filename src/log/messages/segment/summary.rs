@@ -52,7 +52,7 @@ impl Summary {
     /// Removes a message from a cold segment's summary. It must not be the segment's only message.
     pub(super) fn remove(&mut self, distance: u32) {
         if distance == self.span.start {
-            self.span.start = self.first_from(distance + 1).expect("it has others");
+            self.span.start = self.first_from(distance + 1).expect("the segment has further messages");
             return;
         }
         if self.bits.is_empty() {

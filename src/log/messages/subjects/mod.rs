@@ -335,11 +335,11 @@ impl Subjects {
             _ if between.is_empty() => return is_last.then_some(SubjectEnd::Last),
             _ => {
                 if is_first {
-                    state.first = between.pop_front().expect("it is not empty");
+                    state.first = between.pop_front().expect("the list is not empty");
                 } else if is_last {
-                    state.last = between.pop_back().expect("it is not empty");
+                    state.last = between.pop_back().expect("the list is not empty");
                 } else {
-                    between.remove(between.binary_search(&sequence).expect("it is listed"));
+                    between.remove(between.binary_search(&sequence).expect("a message between the first and last is in the list"));
                 }
                 if is_oversized(between.len(), between.capacity()) {
                     between.shrink_to(between.len() * 2);
@@ -534,7 +534,7 @@ impl Subjects {
         while self.nodes.get(at).map(Node::holds) == Some(NodePayload::Nothing)
             && !self.pins.contains(at)
         {
-            let node = self.nodes.remove(at).expect("it is there");
+            let node = self.nodes.remove(at).expect("the node exists");
             let token = self.tokens.bytes(&node.token);
             self.changes += 1;
             self.bytes -= node_bytes(token);

@@ -36,7 +36,7 @@ impl Opening {
         self.report.remove_lost(&(0..=first.saturating_sub(1)));
         let bytes = log.messages.segments.bytes();
         let end = log.messages.segments.durable_place();
-        let files = log.files.as_mut().expect("the log is in files");
+        let files = log.files.as_mut().expect("the log uses file storage");
         let erasures = std::mem::take(&mut self.torn_erasures).finish(&mut self.report);
         files.holes.short = self.holes.take_short(&self.report);
         files.holes.open = std::mem::take(&mut self.holes).finish(&self.report, &erasures);

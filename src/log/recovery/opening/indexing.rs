@@ -65,7 +65,7 @@ impl Opening {
             .partition_point(|one| is_done(one.number()));
         for index in start..log.messages.segments.len().saturating_sub(kept) {
             indexer.evicted = log.messages.segments[index].number();
-            let files = log.files.as_mut().expect("the log is in files");
+            let files = log.files.as_mut().expect("the log uses file storage");
             files.index.evict_soon(&log.messages.segments[index]);
         }
     }
@@ -96,7 +96,7 @@ impl Opening {
     /// Forwards a result to the log, if the operation was the log's.
     pub(super) fn index_work_completed(&mut self, ticket: Ticket, result: &FileResult) {
         if self.indexer.out.remove(&ticket) {
-            let log = self.log.as_mut().expect("it has given the order");
+            let log = self.log.as_mut().expect("the log that submitted the operation exists");
             log.completed(ticket, result.clone());
         }
     }

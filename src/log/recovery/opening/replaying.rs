@@ -156,7 +156,7 @@ impl Opening {
     pub(super) fn replay_records(&mut self, mut records: Records) -> Step {
         for _ in 0..SLICE {
             if let Some(range) = records.to_erase.front_mut() {
-                let log = self.log.as_mut().expect("a segment has begun");
+                let log = self.log.as_mut().expect("the log exists once a segment's replay has started");
                 match erase_again(log, range) {
                     Forgotten::All => drop(records.to_erase.pop_front()),
                     Forgotten::More => {}
@@ -413,7 +413,7 @@ fn erase_again(log: &mut Log, range: &mut RangeInclusive<Sequence>) -> Forgotten
     if !log.is_indexed(sequence) {
         return Forgotten::Waiting;
     }
-    let files = log.files.as_mut().expect("the log is in files");
+    let files = log.files.as_mut().expect("the log uses file storage");
     if let Some(place) = log.messages.segments.place_of(sequence) {
         files.eraser.add_recorded(place, 0);
     }

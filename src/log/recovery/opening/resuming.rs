@@ -110,7 +110,7 @@ impl Opening {
     pub(super) fn resume(&mut self, mut own: Box<Resuming>, mut results: Vec<FileResult>) -> Step {
         let read = results.pop().map(Result::unwrap_or_default);
         if std::mem::take(&mut own.awaits_postings) {
-            let messages = &mut self.log.as_mut().expect("it has a segment").messages;
+            let messages = &mut self.log.as_mut().expect("postings are only read for a segment of the log").messages;
             if messages
                 .restore_postings(&read.unwrap_or_default())
                 .is_none()

@@ -98,7 +98,7 @@ impl Family {
         let mut registry = Registry::default();
         let mut text = String::new();
         registry.register_collector(Box::new(self));
-        encode_registry(&mut text, &registry).expect("a string takes any text");
+        encode_registry(&mut text, &registry).expect("writing to a `String` cannot fail");
         if !with_head {
             let head = text
                 .split_inclusive('\n')

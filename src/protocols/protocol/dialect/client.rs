@@ -56,7 +56,7 @@ pub fn head_len(subject: &[u8], sid: &[u8]) -> usize {
 pub fn split_head(head: &[u8]) -> (&[u8], &[u8]) {
     let words = &head[VERB.len()..head.len() - 1];
     let blank = words.iter().rposition(|byte| *byte == b' ');
-    let blank = blank.expect("a head has two words");
+    let blank = blank.expect("a head contains a subject and a sid");
     (&words[..blank], &words[blank + 1..])
 }
 

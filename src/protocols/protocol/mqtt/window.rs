@@ -415,7 +415,7 @@ impl Window {
             if stays && first.id().is_some() {
                 return;
             }
-            let mut next = queue.pop_front().expect("it has a first one");
+            let mut next = queue.pop_front().expect("the queue has a front packet");
             self.waiting_bytes -= next.packet.len() + WAITING_EXTRA_BYTES;
             if has_expired {
                 self.expired = self.expired.saturating_add(1);

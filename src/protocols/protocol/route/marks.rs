@@ -25,7 +25,7 @@ pub fn server_hash(name: &str) -> String {
 
 pub fn hash_of(name: &str) -> NameHash {
     let hash = server_hash(name);
-    *hash.as_bytes().first_chunk().expect("it is longer")
+    *hash.as_bytes().first_chunk().expect("a server hash is longer than a name hash")
 }
 
 /// Whether a subject or pattern starts like a mark, in the current or the pre-2.1 format.

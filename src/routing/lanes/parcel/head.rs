@@ -83,7 +83,7 @@ impl MessageHead {
             echo,
             hops,
         } = routing;
-        let short = |len: u32| u16::try_from(len).expect("it fits a control line");
+        let short = |len: u32| u16::try_from(len).expect("each part of a control line fits in a u16");
         MessageHead {
             flags: (u8::from(plain) * PLAIN)
                 | (u8::from(echo) * ECHO)

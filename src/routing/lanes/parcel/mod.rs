@@ -232,7 +232,7 @@ impl Parcel {
     pub fn take_host_message(&mut self, place: usize) -> Box<dyn Any + Send> {
         self.host_messages[place]
             .take()
-            .expect("a letter is taken once")
+            .expect("each host message is taken only once")
     }
 
     pub(super) fn into_buffer(self) -> Vec<u8> {

@@ -259,7 +259,7 @@ impl<'a> Items<'a> {
         let (array, left) = self
             .left
             .split_first_chunk()
-            .expect("an item is packed whole");
+            .expect("a parcel holds only complete items");
         self.left = left;
         array
     }

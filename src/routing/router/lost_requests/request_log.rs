@@ -83,7 +83,7 @@ impl RequestLog {
         if !self.0.back().is_some_and(has_room) {
             self.turn_page(pages_max, now);
         }
-        let page = self.0.back_mut().expect("a page has room");
+        let page = self.0.back_mut().expect("a page was just started if none had capacity");
         page.entries.push((account, len, event));
         page.subjects.extend_from_slice(subject);
         page.written_at = now;

@@ -69,7 +69,7 @@ impl WaitingOrphans {
                 until,
             });
         }
-        let last = self.all.last_mut().expect("there is one for the subject");
+        let last = self.all.last_mut().expect("the last group is for this subject");
         last.replies.push(reply.into());
         last.bytes += bytes;
         self.bytes += bytes;

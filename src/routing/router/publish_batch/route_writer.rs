@@ -33,7 +33,7 @@ impl Router {
         memo: &mut Memo,
     ) {
         let known = self.interest.answer(route.scope, route.subject, memo);
-        let known = known.expect("the subject has had an answer");
+        let known = known.expect("the subject was resolved when the batch started");
         let Recipients::Many(fanout) = known.answer.recipients() else {
             unreachable!("no interest changes during a batch");
         };

@@ -213,7 +213,7 @@ fn broadcast_weight_change(
 pub(in crate::router) fn apply_weight_change(router: &mut Router, wants: &InterestUpdate<'_>) {
     // The update's `queue` field carries the encoded change, not a queue name.
     let mut facts = wants.queue;
-    let [readers, source, before] = facts.numbers().expect("a shard has packed them");
+    let [readers, source, before] = facts.numbers().expect("the announcing shard encoded three varints");
     if !ShardSet::from_bits(readers).contains(router.lanes.shard()) {
         return;
     }
@@ -223,7 +223,7 @@ pub(in crate::router) fn apply_weight_change(router: &mut Router, wants: &Intere
         name: wants.pattern,
         source,
         origin: origin.as_ref(),
-        before: u32::try_from(before).expect("it was a weight"),
+        before: u32::try_from(before).expect("the previous weight was encoded from a u32"),
         after: wants.weight,
     };
     interest_updates::shift(router, wants.layer.account(), &shift);

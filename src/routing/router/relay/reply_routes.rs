@@ -176,8 +176,8 @@ pub(in crate::router) fn apply_reply_route(router: &mut Router, wants: &Interest
     let account = wants.layer.account();
     let reply = wants.pattern;
     // The update's `queue` field carries the encoded route, not a queue name.
-    let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
-    let numbers = facts.numbers().expect("they follow the mark");
+    let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("the announcing shard encoded a mark");
+    let numbers = facts.numbers().expect("four varints follow the mark");
     let [number, is_accepted_leaf, is_detour, ends_at] = numbers;
     let ends_at = Now::ZERO.after(Duration::from_nanos(ends_at));
     let link = LinkName {

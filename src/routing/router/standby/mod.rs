@@ -174,7 +174,7 @@ impl Update {
     fn new(from: ShardId, wants: &InterestUpdate<'_>) -> Update {
         Update {
             text: [wants.pattern, wants.queue].concat().into(),
-            pattern_len: u32::try_from(wants.pattern.len()).expect("it has fitted on a lane"),
+            pattern_len: u32::try_from(wants.pattern.len()).expect("the length of an announced pattern fits in a u32"),
             layer: wants.layer,
             weight: wants.weight,
             from,

@@ -405,7 +405,7 @@ impl Replies {
             });
             self.lists.len() - 1
         });
-        u32::try_from(index).expect("each threshold is that of an export")
+        u32::try_from(index).expect("there are no more thresholds than exports")
     }
 
     fn append(&mut self, key: u32) {

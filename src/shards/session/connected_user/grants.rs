@@ -87,7 +87,7 @@ impl ConnectedUser {
             _ => None,
         };
         let state = self.granted.as_mut().and_then(|it| it.grants.as_mut());
-        state.expect("it has grants").is_waiting = topic.is_some();
+        state.expect("the user has grants").is_waiting = topic.is_some();
         let purpose = if attempt.reply.is_empty() {
             Purpose::Publish
         } else {
@@ -110,7 +110,7 @@ impl ConnectedUser {
     }
 
     fn inquire(&self, topic: Topic, purpose: Purpose, context: &mut Context<'_>) {
-        let granted = self.granted.as_ref().expect("it has grants");
+        let granted = self.granted.as_ref().expect("the user has grants");
         let account = self.account();
         let inquiry = Inquiry {
             account,
@@ -136,14 +136,14 @@ impl ConnectedUser {
     ) -> Result<GrantDecision, Stop> {
         let id = self.account();
         let now = context.now;
-        let granted = self.granted.as_deref_mut().expect("it has grants");
-        let (permissions, state) = granted.parts().expect("it has grants");
+        let granted = self.granted.as_deref_mut().expect("the user has grants");
+        let (permissions, state) = granted.parts().expect("the user has grants");
         let account = context
             .settings
             .accounts
             .get(id)
             .ok_or(Stop::Refuse(CLUSTER_NOT_AVAILABLE))?;
-        let grants = permissions.grants().expect("it has grants");
+        let grants = permissions.grants().expect("the user has grants");
         let is_read = attempt.subject.starts_with(b"$JS.");
         let steps = permissions.publish_check_cost() + account.services.price() + price::ERROR;
         let bytes = attempt.headers.len() + if is_read { attempt.body.len() } else { 0 };
@@ -159,7 +159,7 @@ impl ConnectedUser {
             is_configured: self.profile.token_user().is_none(),
             asked: &state.asked,
             recent: Some((&context.requests.recent_facts, id, now)),
-            ..Judge::new(permissions, account, accounts, options).expect("it has grants")
+            ..Judge::new(permissions, account, accounts, options).expect("the user has grants")
         };
         let ruling = judge.judge(attempt)?;
         if attempt.subject.starts_with(b"$JS.ACK.") || attempt.subject.starts_with(b"$JS.FC.") {
@@ -186,7 +186,7 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> bool {
         let attempt = Attempt::from(&uniform.first);
-        let granted = self.granted.as_deref().expect("it has grants");
+        let granted = self.granted.as_deref().expect("the user has grants");
         let are_alike = uniform.count == 1 || uniform.first.header_len.is_none();
         if are_alike && granted.has_pass(attempt) {
             return self.publish_qualified::<TRACED>(uniform, context);
@@ -224,7 +224,7 @@ impl ConnectedUser {
     /// Authorizes a message that may be stored but must not be a JetStream request, such as an MQTT
     /// client's. Returns whether it is allowed.
     pub(super) fn grants_allow(&mut self, attempt: Attempt<'_>, context: &mut Context<'_>) -> bool {
-        let granted = self.granted.as_deref().expect("it has grants");
+        let granted = self.granted.as_deref().expect("the user has grants");
         !attempt.subject.starts_with(b"$JS.")
             && (granted.has_pass(attempt) || self.decide(attempt, context).is_ok())
     }
@@ -235,7 +235,7 @@ impl ConnectedUser {
         attempt: Attempt<'_>,
         context: &mut Context<'_>,
     ) -> Result<GrantDecision, ApiError> {
-        let granted = self.granted.as_deref_mut().expect("it has grants");
+        let granted = self.granted.as_deref_mut().expect("the user has grants");
         let is_response = granted.may_be_response(attempt);
         if is_response
             && attempt.subject.starts_with(b"_")
@@ -255,7 +255,7 @@ impl ConnectedUser {
             }
             Err(Stop::Refuse(error)) => error,
         };
-        let granted = self.granted.as_deref_mut().expect("it has grants");
+        let granted = self.granted.as_deref_mut().expect("the user has grants");
         if is_response && granted.admit_response(attempt.subject, context.now) {
             Ok(GrantDecision::Route)
         } else {

@@ -90,7 +90,7 @@ impl ConnectedUser {
         let mut pull = None;
         let with_origin = match (
             origin_missing_at(subject),
-            &state.expect("it has grants").ack_route,
+            &state.expect("the user has grants").ack_route,
         ) {
             (Some(at), AckRoute::WithOrigin(origin)) => {
                 Some([&subject[..at], origin, &subject[at..]].concat())
@@ -146,8 +146,8 @@ impl ConnectedUser {
         limits: Limits,
         context: &mut Context<'_>,
     ) -> PublishBatchTaken {
-        let granted = self.granted.as_deref().expect("it has grants");
-        let state = granted.grants.as_deref().expect("it has grants");
+        let granted = self.granted.as_deref().expect("the user has grants");
+        let state = granted.grants.as_deref().expect("the user has grants");
         let mut copy = Vec::with_capacity(2 * PUBLISH_BATCH_BYTES);
         // For each message: where it ends in `copy`, and where it ends in `bytes`.
         let mut ends = Vec::new();

@@ -311,7 +311,7 @@ impl RemoteInterest {
         for (account, pattern, queue) in &refused {
             let wish = RemoteSubscription {
                 account: *account,
-                pattern: Pattern::new(pattern).expect("it was checked when it came"),
+                pattern: Pattern::new(pattern).expect("the pattern was validated when it was announced"),
                 queue,
             };
             self.apply(&wish, 0, router)?;

@@ -32,7 +32,7 @@ impl crate::shard::Shard {
         let system = sessions
             .settings
             .system
-            .expect("such a server has a system account");
+            .expect("a clustered server has a system account");
         let seed = sessions.members.jetstream_accounts.secrets.next_u64();
         let id = sessions.add(|id, context| {
             let coordinator = Coordinator::new(setup, found, replay, seed, moment(context));

@@ -360,7 +360,7 @@ impl Sessions {
                 Ok(switch) => self.take_switch(account, *switch),
                 Err(other) => self
                     // Any other message is for the coordinator.
-                    .give_to_coordinator(*other.downcast().expect("no message is of another type")),
+                    .give_to_coordinator(*other.downcast().expect("any other message is for the coordinator")),
             },
         }
     }

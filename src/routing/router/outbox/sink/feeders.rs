@@ -50,7 +50,7 @@ impl Feeders {
         while expected < bytes
             && let Some(sender) = self.paused.pop_front()
         {
-            expected += self.added.remove(&sender).expect("it was counted");
+            expected += self.added.remove(&sender).expect("a paused client has a byte count");
             go_on(sender);
         }
         self.added.retain(|_, added| *added > ALLOWANCE_BYTES);

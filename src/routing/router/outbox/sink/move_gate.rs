@@ -47,7 +47,7 @@ impl Outboxes {
     pub fn sink_gate(&mut self, slot: Slot, name: u64) -> &mut ShardSet {
         let mut gates = self.sinks.of(slot).gates.iter_mut();
         let gate = gates.find(|gate| gate.name == name);
-        &mut gate.expect("the gate stays during its move").lets_in
+        &mut gate.expect("a gate exists until its migration ends").lets_in
     }
 
     pub fn remove_sink_gate(&mut self, slot: Slot, name: u64) {

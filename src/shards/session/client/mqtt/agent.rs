@@ -126,7 +126,7 @@ impl Agent {
                 sid: sid.as_bytes(),
             };
             let added = subscriptions.add(account, id.slot, subscribe, context.router);
-            added.expect("no limit refuses a literal subject");
+            added.expect("no limit applies to a literal subject");
         }
         Agent {
             endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), now),
@@ -529,7 +529,7 @@ impl Role for Agent {
             .stores
             .iter()
             .map(|store| store.next_at);
-        self.next_at = times.min().expect("it has a store").max(now);
+        self.next_at = times.min().expect("an uplink has at least one store").max(now);
         Ok(())
     }
 

@@ -269,7 +269,7 @@ fn options_of<'a>(context: &Context<'a>) -> &'a Mqtt {
 /// Borrows only the `device` field of a client, so that its user can be borrowed at the same time.
 #[inline]
 pub(super) fn device_of(field: &mut Option<Box<Device>>) -> &mut Device {
-    field.as_deref_mut().expect("it speaks MQTT")
+    field.as_deref_mut().expect("the client is an MQTT client")
 }
 
 impl Client {

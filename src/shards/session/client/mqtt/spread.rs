@@ -63,7 +63,7 @@ pub(super) struct Joining {
 
 impl Joining {
     pub(super) fn join(&self) -> Join<'_> {
-        Join::read(&mut &self.join[..]).expect("it was written here")
+        Join::read(&mut &self.join[..]).expect("this connection encoded the join")
     }
 }
 
@@ -101,7 +101,7 @@ impl Device {
     }
 
     fn spread(&mut self) -> &mut Spread {
-        self.spread.as_deref_mut().expect("it has several stores")
+        self.spread.as_deref_mut().expect("the account has several session stores")
     }
 
     /// Switches to `layout`, discarding the state of the previous stores.

@@ -161,7 +161,7 @@ impl Device {
         let unqueued: Vec<_> = unqueued.map(|own| packed(&own.subscription())).collect();
         for bytes in unqueued {
             context.router.charge(price::LOOK_UP);
-            let own = Subscription::read(&mut &bytes[..]).expect("it was written here");
+            let own = Subscription::read(&mut &bytes[..]).expect("the subscription was just encoded");
             if self.is_kept
                 && SubscriptionOptions(own.options).qos() > 0
                 && !self.awaits_invitation(own.group, context)

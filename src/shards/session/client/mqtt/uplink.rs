@@ -225,7 +225,7 @@ impl Uplink {
     /// The earliest of the times at which each store last sent something.
     pub(super) fn heard_at(&self) -> Now {
         let all = self.stores.iter().map(|store| store.heard_at);
-        all.min().expect("it has a store")
+        all.min().expect("an uplink has at least one store")
     }
 
     /// The stores whose channels are newer than this generation.
@@ -250,7 +250,7 @@ impl Uplink {
         store.pause = Duration::ZERO;
         store.next_at = Now::ZERO;
         for (_, bytes) in std::mem::take(&mut store.leave_requests) {
-            store.send_leave(&Request::read(&mut &bytes[..]).expect("it was written here"));
+            store.send_leave(&Request::read(&mut &bytes[..]).expect("this agent encoded the request"));
         }
         if index == 0 {
             self.lease.end();
@@ -303,7 +303,7 @@ impl Uplink {
         };
         let mut unsent = store.channel.into_unsent();
         while let Some(mut bytes) = unsent.next_record() {
-            let request = Request::read(&mut bytes).expect("it was written here");
+            let request = Request::read(&mut bytes).expect("this agent encoded the request");
             match request {
                 Request::Inject { content, .. } | Request::Retain { content, .. } => {
                     self.push(self.stores_of(content.subject), &request);
